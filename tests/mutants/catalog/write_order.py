@@ -109,7 +109,7 @@ MUTANTS = (
         "later_writes_are_sorted_into_a_cut_batch",
         _sort_later_writes_into_the_rest,
         killed_by=f"{_SORTING}::test_a_write_that_sorts_last_waits_for_one_write_of_each_other_client",
-        failure="AssertionError: turns",
+        failure="AssertionError: fairness",
     ),
     Mutant(
         "only_the_oldest_write_is_given_up",

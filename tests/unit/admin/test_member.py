@@ -1,4 +1,4 @@
-"""`raftkv member` and `transfer-leader`: the nodes that they ask, their retries and output."""
+"""`raftkv member` and `transfer-leader`: node selection, retries and output."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ UNKNOWN = Error("UNKNOWN nobody knows")
 
 
 def row(node_id: int, role: str = "voter", *, port: int = 0, state: str | None = "replicate") -> MemberRow:
-    """Return a member that has all data."""
+    """Return a member that is fully caught up."""
     return MemberRow(
         id=node_id,
         name="f" * 40,
@@ -108,7 +108,7 @@ def two_members() -> tuple[FakeMember, FakeMember]:
 
 
 def test_the_leader_is_found_from_any_member() -> None:
-    """Only the leader knows how far the others are."""
+    """Only the leader tracks replication progress."""
     follower, leader = two_members()
 
     async def ask() -> list[MemberRow]:
@@ -210,7 +210,7 @@ def test_a_removal_may_be_said_again(replies: list[Reply], was_member: bool) -> 
 
 
 def test_what_is_refused_fails_with_the_nodes_reason() -> None:
-    """The prefix is only for clients."""
+    """The error prefix is stripped, because only client libraries need it."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("ERR node 1 is the last voter")]
 
@@ -309,7 +309,7 @@ def test_a_change_follows_the_leader() -> None:
 
 
 def test_another_member_is_asked_when_one_goes_away() -> None:
-    """Only a failure to reach the first node is an error at once."""
+    """Only a failure to reach the first node is fatal."""
     gone, alive = two_members()
     gone.rows = [row(1, "leader", port=gone.port, state="self"), row(2, port=alive.port)]
     alive.rows = [row(1, port=gone.port), row(2, "leader", port=alive.port, state="self")]
@@ -407,13 +407,13 @@ def test_members_are_shown_in_a_table() -> None:
 
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
-    """As raftkv status."""
+    """Same behavior as `raftkv status`."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(ClusterClient([Address(host, 1)], login=Login(), timeout_seconds=1).members())
 
 
 def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
-    """The node refuses them with a reason, as it does other invalid addresses."""
+    """The node rejects it with a reason, like any other invalid address."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("ERR Invalid node address specified")]
 

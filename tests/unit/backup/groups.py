@@ -23,7 +23,7 @@ CLUSTER_ID = "ab" * 16
 
 
 class ArchivedGroup:
-    """Its first snapshot is of entry 1, and has no keys. Each entry gets a segment."""
+    """An archived group that starts with an empty snapshot at entry 1, and has one segment per entry."""
 
     def __init__(self, cluster_archive: ClusterArchive, store: KvStore, scratch: Path, time_ms: int) -> None:
         self.cluster_archive = cluster_archive
@@ -59,7 +59,7 @@ def archived_group(cluster_archive: ClusterArchive, time_ms: int = 10) -> Iterat
 
 
 def small_archive(path: Path) -> RestorePoint:
-    """Make an archive in which the entries 2 and 3 set the keys "a" and "b". Return its latest moment."""
+    """Create an archive in which entries 2 and 3 set keys "a" and "b". Return its latest restore point."""
     with archived_group(Archive(str(path)).register(CLUSTER_ID)) as group:
         group.write("SET a 1")
         group.write("SET b 2")

@@ -1,4 +1,4 @@
-"""`raftkv backup` with nodes that close the connection, send damaged bytes, or are not raftkv nodes."""
+"""`raftkv backup` with nodes that close the connection, send corrupt bytes, or are not raftkv nodes."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def snapshots_count(path: Path) -> int:
 def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
     node: Node, tmp_path: Path
 ) -> None:
-    """An election takes a second or two. A removed node never hears from a leader again."""
+    """An election takes a second or two, but a removed node never has a leader again."""
     node.leaderless_count = 3
     back_up(node.place, tmp_path)
     node.leaderless_count = 100
@@ -159,7 +159,7 @@ def test_files_that_the_archive_has_are_not_fetched_again(node: Node, tmp_path: 
 
 @pytest.mark.slow
 def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -> None:
-    """The encrypted snapshot is of a predecessor, as after a restore."""
+    """The encrypted snapshot belongs to a predecessor cluster, as after a restore."""
     Sample(tmp_path / "old", "01" * 16, encrypt_to=[make_key(tmp_path / "key")]).fill(10)
     before = set(tmp_path.rglob("*"))
     for arguments in (["old"], ["old", "--follow"]):
@@ -186,7 +186,7 @@ def test_download_goes_on_over_another_connection(node: Node, tmp_path: Path) ->
 
 
 def test_damaged_file_is_fetched_once_more(node: Node, tmp_path: Path) -> None:
-    """The digest detects the damage. An END without COMPLETE makes the node check its files."""
+    """The digest detects the corruption. An END without COMPLETE makes the node check its files."""
     node.spoil = lambda data: bytes((data[0] ^ 1,)) + data[1:] if len(node.reads) == 4 else data
     back_up(node.place, tmp_path)
     assert node.ended == [[ID], [ID, b"COMPLETE"]]
@@ -213,7 +213,7 @@ def test_wrong_bytes_make_no_backup(
 
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
 def test_what_can_be_no_host_name_is_told(tmp_path: Path, host: str) -> None:
-    """As raftkv status."""
+    """Same behavior as `raftkv status`."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         back_up(Address(host, 1), tmp_path / "b")
 

@@ -1,4 +1,4 @@
-"""Which group and entry a restore takes, and which shard counts for a slot."""
+"""Selecting the group and entry to restore, and the shard that owns each slot."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def chosen(
 
 
 def test_several_clusters_are_listed_and_need_a_choice(archive: Archive) -> None:
-    """The later one may be a drill, so it does not win even at a time that only it has."""
+    """The later cluster may be a restore drill, so it is not chosen even if only it covers the time."""
     add(archive, "b", 10, 20, 40)
     add(archive, "a", 30, 50)
     for time_ms in (None, 25, 35, 45):

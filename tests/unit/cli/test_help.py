@@ -1,4 +1,4 @@
-"""The help pages, and the candidates for completion."""
+"""Help pages and shell completion."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ways to name a cluster, and which of them wins."""
+"""Connection options and their precedence."""
 
 from __future__ import annotations
 

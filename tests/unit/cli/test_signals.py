@@ -1,4 +1,4 @@
-"""Commands end cleanly at SIGTERM."""
+"""Commands exit cleanly on SIGTERM."""
 
 from __future__ import annotations
 

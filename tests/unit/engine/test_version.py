@@ -1,4 +1,4 @@
-"""Cluster versions: the current cluster version is part of the replicated state, and never falls."""
+"""Cluster versions: the current cluster version is part of the replicated state, and never decreases."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def raise_cluster_version(replica: Replica, cluster_version: int) -> None:
 
 
 def test_a_cluster_version_outlives_restarts_flushes_and_lower_entries() -> None:
-    """The cluster version never falls, and is not part of the data."""
+    """The cluster version never decreases, and is not part of the data."""
     replica = Replica()
     assert replica.executor.cluster_version == 1
     raise_cluster_version(replica, 2)

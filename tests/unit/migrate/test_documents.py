@@ -65,7 +65,7 @@ class Following:
         return replies, self._offset
 
     def maybe_import(self, count: int | None = None) -> bool:
-        """Import so many steps, or all, with a new agent, as after a kill. False if they are too many."""
+        """Import `count` steps, or all, with a new rewriter, as after a kill. False if there are too many."""
         batch = self.pending[:count]
         rewriter = JsonRewriter(
             self._ask, _TABLE, self.limits, copied_offset=self._copied_offset, on_rounding=print

@@ -52,7 +52,7 @@ def test_a_command_goes_to_the_shards_that_it_concerns(text: str, db: int, expec
     ],
 )
 def test_a_command_that_needs_the_data_of_two_slots_is_refused(text: str, db: int) -> None:
-    """The keys b and c are in one shard, but a move could part them."""
+    """Keys b and c are in one shard, but a slot migration could separate them."""
     with pytest.raises(Unroutable):
         _routed(text, db)
 

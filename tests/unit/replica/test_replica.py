@@ -1,4 +1,4 @@
-"""The calls of a replica, on a cluster of one."""
+"""The `Replica` API, on a single-node cluster."""
 
 from __future__ import annotations
 

@@ -25,12 +25,12 @@ from tests.unit.replica.bank import Bank, Short
 
 
 class Leader:
-    """Takes commands through a machine as a leader does, at times that the test chooses."""
+    """Runs commands on a state machine as a leader does, at times that the test chooses."""
 
     def __init__(self, kind: type[State], rows: MemoryRows | None = None) -> None:
         self.kind, self.rows, self.time_ms = kind, rows or MemoryRows(), 1000
         self.machine = RowMachine(kind, self.rows, ServerConfig(command_bytes_max=100_000), Clock())
-        #: False while disk space is short.
+        #: False while disk space is low.
         self.may_add = True
         self.available_bytes = 1 << 30
 
@@ -41,7 +41,7 @@ class Leader:
         return coder.result_of(*answer.replies)
 
     def make_entry(self, *commands: list[bytes]) -> tuple[Payload, Answer]:
-        """Without commands, the entry removes what is due."""
+        """Build an entry. Without commands, it removes expired data."""
         entry_id, answer = EntryId(1, self.rows.applied.index + 1), Answer(None)
         self.machine.begin_entry(
             entry_id.index, self.time_ms, may_add=self.may_add, available_bytes=self.available_bytes

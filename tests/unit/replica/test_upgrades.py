@@ -1,4 +1,4 @@
-"""Two versions of a class take turns on the same rows. No cluster runs here.
+"""Two versions of a class alternate on the same rows. No cluster runs here.
 
 The version without a member is called `old`. Removing a member is the same case with the roles swapped.
 """

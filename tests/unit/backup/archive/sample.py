@@ -46,7 +46,7 @@ def make_key(path: Path) -> str:
 
 
 class Sample:
-    """A group in an archive, with the history that is being written."""
+    """A group in an archive, with its current timeline."""
 
     def __init__(self, url: Path | str, cluster_id: str = CLUSTER_ID, **options: Any) -> None:
         self.now_ms = 1_000_000
@@ -59,7 +59,7 @@ class Sample:
         self.timeline = self.cluster.new_timeline(reverts_count)
 
     def snapshot(self, index: int, *, shift_ms: int = 0, data: bytes = b"", **options: Any) -> int:
-        """Add a snapshot of one file that all share, and one of its own. Return the bytes that were new."""
+        """Add a snapshot with one shared and one unique file. Return the number of new bytes."""
         contents = {"CURRENT": b"shared", "MANIFEST-000001": data or b"state %d" % index}
         files = tuple(SnapshotFile(name, len(each), digest_of(each)) for name, each in contents.items())
 
@@ -102,13 +102,13 @@ class Sample:
 
 
 def state(snapshot_index: int, last: int, **options: Any) -> tuple[bytes, list[Entry]]:
-    """Return what `Sample.restore` should."""
+    """Return the expected result of `Sample.restore`."""
     entries = [entry_at(index, **options) for index in range(snapshot_index + 1, last + 1)]
     return b"state %d" % snapshot_index, entries
 
 
 def check_contract(store: Store) -> None:
-    """Check what `Store` promises, on an empty one."""
+    """Check the `Store` contract on an empty store."""
     assert (store.directories(), list(store.names("a"))) == ([], [])
     for name in ("a/b/c/d", "a/e", "ab/f"):
         store.put(name, b"")

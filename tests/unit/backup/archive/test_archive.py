@@ -1,4 +1,4 @@
-"""An archive gives exactly the snapshot and the entries of a moment, or an error that says why it can't."""
+"""An archive returns the exact snapshot and entries of a restore point, or a descriptive error."""
 
 from __future__ import annotations
 
@@ -223,7 +223,7 @@ def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, i
     snapshot = snapshot_at(tmp_path / "node", 10)
     table, *others = snapshot.manifest.files
     path = next(tmp_path.glob(f"node/snapshots/*/{table.name}"))
-    path.write_bytes(b"damage" + path.read_bytes()[6:])
+    path.write_bytes(b"broken" + path.read_bytes()[6:])
     if is_in_digest:
         table = replace(table, digest=digest_of(path.read_bytes()))
     manifest = replace(snapshot.manifest, files=(table, *others))
@@ -282,7 +282,7 @@ def test_group_is_never_overlooked_because_of_its_info(sample: Sample) -> None:
     sample.fill(10)
     (sample.path / "INFO").unlink()
     assert [each.info for each in sample.archive.clusters()] == [sample.cluster.info]
-    (sample.path / "INFO.copy").write_bytes(b"damage")
+    (sample.path / "INFO.copy").write_bytes(b"broken")
     with pytest.raises(ArchiveCorrupted, match="INFO is missing"):
         sample.archive.clusters()
     assert sample.archive.register(CLUSTER_ID).info == sample.archive.clusters()[0].info

@@ -1,4 +1,4 @@
-"""Pruning deletes what only old moments need."""
+"""Pruning deletes objects that only expired restore points need."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_newest_old_snapshot_stays_with_all_that_follows(tmp_path: Path) -> None
 
 def test_single_backups_go_until_the_last_one(tmp_path: Path) -> None:
     sample = Sample(tmp_path)
-    for index in (10, 20, 30, 15):  # the last one is of a stale node
+    for index in (10, 20, 30, 15):  # the last one is from a stale node
         sample.begin_timeline()
         sample.snapshot(index)
     sample.prune(50)
@@ -45,7 +45,7 @@ def test_other_clusters_and_unknown_objects_stay(tmp_path: Path) -> None:
 def test_no_file_goes_while_a_manifest_is_damaged(tmp_path: Path) -> None:
     sample = Sample(tmp_path).fill(10, 20, 30)
     path = sample.object_at("snapshots", 30)
-    path.write_bytes(b"damage")
+    path.write_bytes(b"broken")
     assert sample.prune(200) == Pruned(1, 0, 0, [f"{path} is corrupt: checksum mismatch"])
 
 

@@ -18,7 +18,7 @@ def sample(tmp_path: Path) -> Sample:
 
 
 def outcome_of(sample: Sample, index: int | None = None) -> object:
-    """Return the restored state, or the type of the refusal."""
+    """Return the restored state, or the type of the rejection."""
     try:
         return sample.restore(index)
     except ArchiveError as refusal:
@@ -48,13 +48,13 @@ def test_the_newest_state_is_not_restorable_if_a_segment_is_missing(sample: Samp
 
 
 def test_a_new_snapshot_replaces_a_corrupt_shared_file(sample: Sample) -> None:
-    sample.fill(10).part_with(b"shared").write_bytes(b"damage")
+    sample.fill(10).part_with(b"shared").write_bytes(b"broken")
     sample.snapshot(20)
     assert [outcome_of(sample, index) for index in (10, 20)] == [state(10, 10), state(20, 20)]
 
 
 def test_pruning_does_not_rely_on_a_corrupt_snapshot(sample: Sample) -> None:
-    sample.fill(10, 20, 30).part_with(b"state 30").write_bytes(b"damage")
+    sample.fill(10, 20, 30).part_with(b"state 30").write_bytes(b"broken")
     faults = sample.prune(0).faults
     assert sample.windows() == [(20, 40)]
     assert len(faults) == 1

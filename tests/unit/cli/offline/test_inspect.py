@@ -31,7 +31,7 @@ from tests.unit.server.core.executor.large_collections import names
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory in which no damage found."""
+    """An intact data directory."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
@@ -57,7 +57,7 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
 
 
 def test_failure_to_write_what_a_log_holds_is_not_the_logs(whole: Path) -> None:
-    """`raftkv log | head` ends so, and no damage found with the directory."""
+    """For example, `raftkv log | head` closes the pipe early."""
 
     class Full(io.StringIO):
         def write(self, _text: str) -> int:
@@ -85,7 +85,7 @@ def test_log_of_a_copied_log_directory_alone(whole: Path, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("is_json", [False, True])
 def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json: bool) -> None:
-    """RocksDB silently takes the first damaged record for the end of the write-ahead log."""
+    """RocksDB silently treats the first corrupt record as the end of the write-ahead log."""
     store = LogStore(tmp_path / "log", create=True)
     for index in range(1, 4):
         store.log().append(HardState(1, 1), [Entry(1, index, EMPTY, b"")])

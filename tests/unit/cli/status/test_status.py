@@ -19,7 +19,7 @@ from tests.unit.cli.status.reports import cluster, listener, node, places_of, re
 
 
 def test_every_member_is_asked_for_its_own_figures() -> None:
-    """The first node returns the members. Unreachable ones have null instead of old figures."""
+    """The first node returns the member list. Unreachable members have null instead of stale values."""
     places = places_of(3)
 
     async def ask() -> GroupStatus:
@@ -76,7 +76,7 @@ def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: 
 
 
 def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every request has a time limit."""
+    """Every request has a timeout."""
     monkeypatch.setattr(status_module, "REPLY_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         place = Address("127.0.0.1", silent.getsockname()[1])
@@ -128,7 +128,7 @@ def test_damage_and_a_removal_are_lines() -> None:
 
 
 def test_a_node_that_lets_in_strangers_is_marked() -> None:
-    """This is only meant for the time in which cluster_secret is introduced."""
+    """This mode is only meant for rolling out cluster_secret."""
     console = Console(width=120, record=True, file=io.StringIO())
     console.print(table_of(cluster(replace(node(1, "leader"), is_secret_optional=True), leader=1), notes={}))
     assert "leader, accepts nodes without cluster_secret" in console.export_text()
@@ -149,6 +149,6 @@ def test_table_shows_unreachable_nodes_and_notes() -> None:
 
 @pytest.mark.parametrize("host", ["a..b", "h" * 64, "\udcff"])
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
-    """Python's codecs refuse it before any resolver is asked."""
+    """Python's codecs reject the name before it reaches a resolver."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(status_at(Address(host, 1), login=Login()))

@@ -79,7 +79,7 @@ def test_any_password_reaches_the_nodes(tmp_path: Path) -> None:
 
 
 def test_toml_is_read_back_as_written() -> None:
-    """Strings with quotes, backslashes and other alphabets, numbers and truth values."""
+    """Strings with quotes, backslashes and non-ASCII characters, numbers and booleans."""
     table: dict[str, object] = {
         "a": 'x"\\é',
         "b": 0.5,

@@ -1,4 +1,4 @@
-"""The default ports of `raftkv up`, and the advice that names them."""
+"""The default ports of `raftkv up`, and the connection hints that it prints."""
 
 from __future__ import annotations
 

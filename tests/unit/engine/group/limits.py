@@ -1,4 +1,4 @@
-"""Lowers the limits of a group, so that little data reaches them."""
+"""Lowers a group's limits so that tests reach them with little data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.engine.group import proposer, removal
 
 
 def remove_in_small_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a slice remove 16 expired keys, and no entry more than 100."""
+    """Limit expired-key removal to 16 keys per slice and 100 per entry."""
     monkeypatch.setattr(removal, "_SLICE_COUNT_MAX", 16)
     monkeypatch.setattr(removal, "CLEANUP_COUNT_MAX", 100)
     monkeypatch.setattr(proposer, "CLEANUP_COUNT_MAX", 100)

@@ -14,7 +14,7 @@ from tests.support.driven.sessions import open_session
 
 
 class Sink:
-    """Records what it is told."""
+    """Records the outcomes that it receives."""
 
     def __init__(self, client_id: int = 1) -> None:
         self.client_id = client_id

@@ -1,4 +1,4 @@
-"""Batches that take several entries, and when entries are applied, from the clients' point of view."""
+"""Batches that span several entries, and apply timing, as seen by clients."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_replies_leave_with_their_entry() -> None:
     assert first_replies(node.cluster, client) == [1]
     assert other.replies() == []
     node.cluster.settle()
-    assert (client.replies(), other.replies()) == ([3, 5], [2, 4])  # they take turns
+    assert (client.replies(), other.replies()) == ([3, 5], [2, 4])  # round-robin
     assert not node.group.has_pending
 
 

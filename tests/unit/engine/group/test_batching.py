@@ -1,4 +1,4 @@
-"""When gathered commands become an entry."""
+"""When queued commands are proposed as an entry."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_nothing_of_an_earlier_term_is_waited_for() -> None:
 
 
 def test_more_commands_are_expected_until_an_iteration_brings_none() -> None:
-    """Repeated calls within a turn change nothing."""
+    """Repeated calls within an iteration change nothing."""
     batcher = Batcher()
     queue = new_queue()
     for seq in range(3):
@@ -58,7 +58,7 @@ def test_more_commands_are_expected_until_an_iteration_brings_none() -> None:
 def test_the_wait_for_more_commands_ends(
     is_leader: bool, commands_count: int, window_ns: int, expected_ns: int
 ) -> None:
-    """Even if every turn brings more. The wait starts anew for the next entry."""
+    """Even if commands arrive in every iteration. The wait restarts for the next entry."""
     batcher = Batcher()
     queue = new_queue()
     for begin_ns in (1, 1_000_000_000):

@@ -12,7 +12,7 @@ from tests.support.clock import DrivenClock
 
 
 class Group:
-    """A state with its log and its disk. It stands in for all that `Compactor` uses."""
+    """A fake for the state, log and disk that `Compactor` uses."""
 
     def __init__(self) -> None:
         self.last_index = self.durable_index = 0
@@ -24,7 +24,7 @@ class Group:
         self.unflushed_count = self.tombstones_count = 0
         self.has_unflushed_range = False
         self.skipping_ns_per_second = 0
-        #: What was done to the state.
+        #: The operations performed on the state.
         self.calls: list[str] = []
         self.clock = DrivenClock()
         self.compactor = Compactor(
@@ -122,7 +122,7 @@ def test_deleted_rows_are_flushed_and_compacted_away_once_the_node_is_quiet() ->
     group.tombstones_count = 5000
     for _ in range(3):
         group.pass_second()
-    assert group.calls == ["flush", "compact"], "not again, even if it has found no room"
+    assert group.calls == ["flush", "compact"], "not again, even if it has found no space"
 
 
 def test_a_quiet_node_compacts_again_only_after_it_has_stored_much_more() -> None:

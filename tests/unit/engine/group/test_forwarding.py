@@ -37,7 +37,7 @@ def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forwar
 
 
 def answer_to(message: Forward) -> Answer:
-    """Return the leader's answer to a whole batch. The reply to each command is its name."""
+    """Return the leader's response to a whole batch. The reply to each command is its name."""
     replies = [command[0] for run in decode_batch(message.payload).sub_batches for command in run.commands]
     return Answer(Origin(message.sender, message.incarnation, message.number), replies)
 

@@ -1,4 +1,4 @@
-"""The turns of a group: proposing, applying, expiring, long reads, and changes of the leader."""
+"""The main loop of a group: proposing, applying, expiry, long reads and leader changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.engine.group.queues import Sink
 
 
 def lose_entries(cluster: Cluster, count: int) -> Node:
-    """Let node 1 propose entries that are later cut from its log, and make it the leader again."""
+    """Have node 1 propose entries that are later truncated, and make it the leader again."""
     leader = cluster[1]
     leader.set(batch_wait_ms=0.0)
     cluster.isolate(1)
@@ -91,7 +91,7 @@ def test_commands_gather_while_a_batch_is_in_flight() -> None:
 def test_a_batch_waits_for_clients_that_were_just_answered() -> None:
     """Clients send their next command after a reply.
 
-    As long as turns bring commands, these go into one entry.
+    As long as iterations bring commands, these go into one entry.
     """
     node = single_node()
     clients = [node.connect() for _ in range(10)]
@@ -107,7 +107,7 @@ def test_a_batch_waits_for_clients_that_were_just_answered() -> None:
 
 
 def test_a_batch_waits_for_more_commands_no_longer_than_ten_milliseconds() -> None:
-    """Even if every turn brings more commands."""
+    """Even if every iteration brings more commands."""
     node = single_node()
     last_index = node.core.last_index
     for _ in range(10):
@@ -138,7 +138,7 @@ def test_no_more_batches_than_the_limit_are_in_flight(monkeypatch: pytest.Monkey
 
 
 def test_entries_that_were_lost_do_not_slow_down_a_later_term() -> None:
-    """A batch is proposed at once if none is in flight.
+    """A batch is proposed immediately if none is in flight.
 
     Batches that another leader has overwritten don't count.
     """
@@ -273,7 +273,7 @@ def test_an_expired_key_that_stays_unsettled_is_not_waited_for_for_ever() -> Non
     for node in cluster.nodes.values():
         node.clock.wall_offset_ms += 60_000
         node.disk.is_slow = True  # the leader's entry is never committed
-    cluster.run(210)  # until the idle leader has heard the clocks
+    cluster.run(210)  # until the idle leader has received the clock readings
     client = cluster[2].connect()
     client.send("READONLY", "GET a", "PING")
     cluster.run(400)
@@ -329,7 +329,7 @@ def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protocol: int) -> None:
-    """MGET of a million keys blocked a leader for 15 s, which cost it its leadership."""
+    """An MGET of a million keys blocked a leader for 15 s, which caused a failover."""
     node = single_node()
     node.ask(*[f"SET {number} {number}" for number in range(3000)], "SET due x PX 10")
     node.cluster.run(20)
@@ -442,7 +442,7 @@ def test_a_long_read_that_fails_answers_an_error() -> None:
 
 
 def test_leadership_is_transferred_to_a_node_that_responds() -> None:
-    """The other one has the same entries. A transfer to it would fail, and block writes for a while."""
+    """The unresponsive follower has the same entries, but a transfer to it would fail and block writes."""
     cluster = three_nodes()
     cluster.isolate(2)
     cluster.run(2 * ELECTION_TIMEOUT_MS)

@@ -1,4 +1,4 @@
-"""Batches on their way into the log: each client gets its result once."""
+"""Pending write batches: each client gets its result exactly once."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_each_waiter_gets_its_own_replies() -> None:
 
 
 def test_who_sent_in_pieces_is_told_once() -> None:
-    """PendingBatch.add: a long pipeline arrives in pieces of 64; each notification costs a system call."""
+    """PendingBatch.add: a long pipeline arrives in chunks of 64; each notification costs a system call."""
     queue = new_queue()
     one, other = Sink(), Sink()
     add(queue, one, 0, b"a")
@@ -72,7 +72,7 @@ def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
 
 
 def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
-    """A client with all its replies continues at once, and must not queue reads behind the batch."""
+    """A client resumes as soon as it has all replies, and must not queue reads behind the batch."""
     seen: list[bool] = []
     for end in ("resolve", "time_out", "reject"):
         sink = Sink()

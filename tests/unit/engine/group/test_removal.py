@@ -16,7 +16,7 @@ def fill(node: Node, prefix: int, count: int, expiry_ms: int) -> None:
 
 
 def test_a_tick_removes_only_a_slice_of_the_expired_keys() -> None:
-    """An entry of 1000 keys kept all clients waiting for 20 ms, and the next one followed at once."""
+    """An entry of 1000 keys kept all clients waiting for 20 ms, and the next one followed immediately."""
     node = single_node()
     fill(node, 0, 1000, 5)
     node.cluster.run(20)
@@ -33,7 +33,7 @@ def test_a_slice_shrinks_if_it_takes_long(took_ms: int, count: int) -> None:
 
 
 def test_removal_keeps_up_with_any_rate_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write 150 keys per tick that expire at once."""
+    """Write 150 keys per tick that expire immediately."""
     remove_in_small_entries(monkeypatch)
     node = single_node()
     counts = []

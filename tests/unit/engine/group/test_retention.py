@@ -36,7 +36,7 @@ class Log:
 
 
 class Group:
-    """A log with its state, its disk and its readers. It stands in for all that `LogRetention` uses."""
+    """A fake for the log, state, disk and readers that `LogRetention` uses."""
 
     log_store = kv_store = space = data_dir = property(lambda self: self)
     applied = AppliedState()
@@ -207,7 +207,7 @@ def test_an_active_reader_retains_up_to_twice_the_state(reader: str, monkeypatch
 
 
 def test_a_reader_that_has_lost_its_entries_retains_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    """A slow backup does not cost a follower its snapshot either."""
+    """Nor does a slow backup invalidate a follower's snapshot."""
     group = Group()
     group.retention_bytes_max = 10_000
     group.retention.holds.hold(b"slow", 5)
@@ -259,7 +259,7 @@ def test_a_long_log_is_dropped_and_freed_step_by_step(monkeypatch: pytest.Monkey
     assert group.pass_second() == [500, 1000, 1260]
     assert group.reclaims == [501, 1001, 1261]
     assert group.pass_second() == []
-    assert len(group.reclaims) == 4, "again each second: there may have been no room before"
+    assert len(group.reclaims) == 4, "again each second: there may have been no space before"
 
 
 def test_memory_does_not_grow_with_the_retained_log() -> None:

@@ -1,4 +1,4 @@
-"""Reads of many connections that are answered in one turn: each gets its own result."""
+"""Reads of many connections that are answered in one iteration: each gets its own result."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.driven.parts import Socket
 
 
 def sent_together(node: Node, *requests: tuple[Client, str]) -> list[bytes]:
-    """Let clients send requests before the node's next turn. Return the replies of each."""
+    """Let clients send requests before the node's next iteration. Return the replies of each."""
     for client, request in requests:
         client.send(request)
     node.cluster.settle()
@@ -43,7 +43,7 @@ def test_readers_of_one_iteration_keep_their_protocols_and_databases() -> None:
 
 
 def test_a_reader_that_is_gone_leaves_the_others_their_replies() -> None:
-    """The connection is closed between its request and the end of the turn."""
+    """The connection is closed between its request and the end of the iteration."""
     node = single_node()
     node.ask("SET a 1")
     stays, goes, stays_too = (node.connect() for _ in range(3))
@@ -109,7 +109,7 @@ def test_garbage_behind_a_read_is_answered_though_the_client_has_ended() -> None
 
 
 def test_long_replies_of_many_readers_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hundred clients that each read 16 MB in one turn kept a leader from sending heartbeats."""
+    """A hundred clients that each read 16 MB in one iteration kept a leader from sending heartbeats."""
     node = single_node()
     node.ask([b"SET", b"a", bytes(100_000)])
     write = Socket.write

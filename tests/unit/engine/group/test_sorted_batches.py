@@ -15,7 +15,7 @@ at_any_node = pytest.mark.parametrize("node_id", [1, 2])
 
 
 def send_each(node: Node, requests: list[str]) -> list[Client]:
-    """Send each request on a connection of its own, all in one turn."""
+    """Send each request on a connection of its own, all in one iteration."""
     clients = [node.connect_standalone() for _ in requests]
     for client, request in zip(clients, requests, strict=True):
         client.send(request)
@@ -120,4 +120,4 @@ def test_a_write_that_sorts_last_waits_for_one_write_of_each_other_client(
         for other in others:
             if other.owes_nothing:
                 other.send("LPUSH l x")
-    assert last.replies() == [11], "turns"
+    assert last.replies() == [11], "fairness"

@@ -1,4 +1,4 @@
-"""An idle node rests, and nothing happens later or less safely for that."""
+"""An idle node ticks less often, without missing deadlines or weakening safety."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.effort import seeds
 
 
 def idle_cluster(seed: int = 0) -> Cluster:
-    """Return three nodes that rest, right after a heartbeat."""
+    """Return three idle nodes, right after a heartbeat."""
     cluster = three_nodes(seed=seed)
     cluster[1].ask("SET a 1")
     cluster.run(100)
@@ -44,7 +44,7 @@ def test_an_idle_node_ticks_five_times_a_second() -> None:
 
 
 def test_idle_time_is_no_delay_of_the_event_loop() -> None:
-    """Otherwise deadlines would almost stand still, and a leader would excuse silent followers."""
+    """Otherwise deadlines would barely advance, and a leader would overlook unresponsive followers."""
     node = single_node()
     before_ns = node.group.deadline_clock.now_ns - node.group._ticked_ns
     node.cluster.run(1000)
@@ -106,7 +106,7 @@ def test_work_that_begins_without_input_ends_the_idle_period() -> None:
 
 
 def is_read_confirmed_after_jump(node_id: int, jump_ms: int) -> bool:
-    """Let the leader's clock jump during a rest. True if a read at this node then waits for a majority."""
+    """Step the idle leader's clock. True if a read at this node then waits for a quorum."""
     cluster = idle_cluster()
     cluster.run(90)
     cluster[1].clock.ns += jump_ms * MILLISECOND

@@ -1,4 +1,4 @@
-"""Clients take turns, and their writes end with them. Each script takes a whole entry at the leader."""
+"""Fair scheduling of writes, and cleanup after disconnects. Each script fills an entry at the leader."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def pass_time(cluster: Cluster, ms: float) -> None:
 
 
 def step(cluster: Cluster) -> None:
-    """Let each node take one turn. `Cluster.settle` would work off the whole queue."""
+    """Run one iteration on each node. `Cluster.settle` would drain the whole queue."""
     pass_time(cluster, 1)
     for node in cluster.nodes.values():
         node.tick()
@@ -221,7 +221,7 @@ def test_the_writes_of_each_client_run_once_and_in_order(seed: int, monkeypatch:
     assert_nothing_is_left(cluster)
 
 
-# -- followers that fall silent -----------------------------------------------------------------
+# -- unresponsive followers ---------------------------------------------------------------------
 
 PUSHES_COUNT = 30
 
@@ -336,7 +336,7 @@ def test_a_follower_that_keeps_crashing_does_not_fill_the_leader() -> None:
 
 
 def write_after_a_freeze(frozen_ms: int) -> int:
-    """Freeze node 2 with its clock, so that it gives nothing up. Return the length of the list."""
+    """Freeze node 2 and its clock, so that no write times out. Return the length of the list."""
     cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500)
     client = begin_pushes(cluster)
     frozen = cluster.nodes.pop(2)

@@ -10,6 +10,6 @@ GB = 1 << 30
 
 
 def fill(*nodes: Node, free_mb: int = 200) -> None:
-    """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
+    """Reduce the free disk space of nodes. By default, the disks are low on space but not full."""
     for node in nodes:
         node.disk_usage = DiskUsage(free_mb * MB, 200 * GB)

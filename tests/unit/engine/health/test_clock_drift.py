@@ -33,7 +33,7 @@ class Guarded:
 
 
 def test_a_clock_that_goes_right_is_trusted() -> None:
-    """Also if the checks are far apart, because a process can be stopped."""
+    """Even if the checks are far apart, because a process can be stopped."""
     clocks = Guarded()
     assert clocks.run(10) == set()
     clocks.clock.advance(3_600_000)
@@ -72,7 +72,7 @@ def test_a_wrong_rate_is_noticed(rate: float) -> None:
 
 @pytest.mark.parametrize("rate", [1.0005, 0.9995, 1.02, 0.98])
 def test_a_rate_within_the_tolerance_is_none_of_its_business(rate: float) -> None:
-    """clock_drift_percent 5. NTP changes the rate by half a thousandth at most."""
+    """clock_drift_percent 5. NTP changes the rate by at most 500 ppm."""
     assert Guarded().run(30, rate=rate) == set()
 
 
@@ -119,7 +119,7 @@ def test_an_interrupted_look_tells_nothing() -> None:
 
 
 def test_an_interrupted_look_is_repeated_at_once() -> None:
-    """The look before it may have been made before a rest."""
+    """The previous check may predate an idle period."""
     clock = DrivenClock()
     pauses_ms = [0, 500, 0]
 

@@ -1,4 +1,4 @@
-"""The rules by which replicas are compared. Repairs are tested in `simulation/nodes/test_comparison.py`."""
+"""Replica comparison rules. Resyncs are tested in `simulation/nodes/test_comparison.py`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.driven.cluster import Cluster, three_nodes
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """Three nodes with the same three ranges of rows. Node 1 leads."""
+    """Three nodes with the same three row ranges. Node 1 is the leader."""
     shorten_comparison(monkeypatch)
     cluster = three_nodes()
     cluster[1].ask(*(f"SET {number} v" for number in range(10)))
@@ -32,7 +32,7 @@ def state(cluster: Cluster) -> Comparison:
 
 
 def next_pass(cluster: Cluster, ms_max: int = 20_000) -> Comparison:
-    """Run until a pass has ended. Raises StateCorrupted if it has a node repaired."""
+    """Run until a pass completes. Raises StateCorrupted if the pass triggers a resync."""
     before_ms = state(cluster).last_pass_ms
     cluster.run_until(lambda: state(cluster).last_pass_ms != before_ms, ms_max)
     assert not state(cluster).corrupt
@@ -54,7 +54,7 @@ def test_equal_replicas_are_verified_with_one_entry_per_range(cluster: Cluster) 
 @pytest.mark.parametrize("position", [0, 3, 4, 10])
 @pytest.mark.parametrize("fault", ["changed", "missing", "before", "after"])
 def test_any_wrong_row_is_found(cluster: Cluster, fault: str, position: int) -> None:
-    """The rows are at both ends, and on both sides of a boundary. The leader is judged like any node."""
+    """The rows are at both ends, and on both sides of a boundary. The leader is checked like any node."""
     node = cluster[1 + position % 2]
     key = [key for key, _ in node.rows.scan(b"\x01", None)][position]
     key = {"before": key[:-1], "after": key + b"\0"}.get(fault, key)
@@ -170,7 +170,7 @@ def test_a_slow_node_is_neither_blamed_nor_verified(
 
 
 def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
-    """A view keeps deleted files on the disk, which must not cause refused writes."""
+    """A view keeps deleted files on the disk, which must not cause rejected writes."""
     next_pass(cluster)
     plenty = cluster[2].disk_usage
     cluster[2].disk_usage = cluster[3].disk_usage = DiskUsage(free_bytes=300 << 20, disk_bytes=200 << 30)

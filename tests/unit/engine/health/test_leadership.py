@@ -1,4 +1,4 @@
-"""A fault of the leader alone moves leadership. The same fault on all nodes does not."""
+"""A fault on the leader alone causes a leadership transfer. The same fault on all nodes does not."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_fault_of_the_leader_alone_moves_leadership_once(fault: Fault) -> None
 @pytest.mark.parametrize("is_idle", [False, True], ids=["working", "idle"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_shared_fault_changes_no_leader(fault: Fault, is_idle: bool, duration_ms: int) -> None:
-    """It ends last at the leader. Idle followers have stored the last write just before it began."""
+    """The leader recovers last. Idle followers stored the last write just before the fault."""
     cluster = three_nodes()
     leader, *followers = cluster.nodes.values()
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""Nodes that are started on an old copy of their disk, and the nodes that still have what those lost."""
+"""Nodes that start from a stale disk copy, and the peers that still have the lost entries."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.driven.parts import DrivenDisk
 
 
 def count_up(node: Node, key: str, count: int) -> None:
-    """Write `count` entries, and wait until all nodes that can know that they are committed."""
+    """Write `count` entries, and wait until the commit index reaches all reachable nodes."""
     for _ in range(count):
         node.ask(f"INCR {key}")
         node.cluster.run(10)
@@ -91,7 +91,7 @@ def test_only_copy_is_not_replaced_by_a_snapshot() -> None:
 
 
 def lead_one_term_twice(new_count: int) -> Cluster:
-    """Node 2 votes for node 1, forgets that, and votes in the same term for node 3, which was away."""
+    """Node 2 votes for node 1, loses that vote, and votes in the same term for node 3, which was offline."""
     cluster = Cluster(3)
     old = copy.deepcopy(cluster[2].disk)
     cluster.isolate(3)

@@ -1,4 +1,4 @@
-"""Nodes with a hanging or full disk, a backlog or a wrong clock, in a cluster with healthy ones."""
+"""Nodes with a stalled or full disk, an apply backlog or a faulty clock, among healthy peers."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_node_whose_disk_is_well_again_may_lead() -> None:
 
 
 def test_a_node_alone_leads_on() -> None:
-    """No other node could lead."""
+    """There is no other candidate."""
     node = single_node(disk_stall_ms=500)
     node.disk.is_slow = True
     client = node.connect()
@@ -108,7 +108,7 @@ def serving_node(cluster: Cluster) -> Node:
 
 @pytest.mark.slow
 def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
-    """A restarted node won an election, and kept the others from serving during 95 s of replay."""
+    """A restarted node won an election, and made the cluster unavailable during 95 s of replay."""
     cluster = lagging_cluster(2)
     first_term = cluster[1].core.current_term
     cluster[1].group.transfer_to(2)
@@ -135,7 +135,7 @@ def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
 
 
 def test_a_node_with_a_backlog_leads_again_if_no_other_can_win() -> None:
-    """It alone had the newest entry, and the cluster waited 88 s for it to catch up."""
+    """It alone had the latest entry, and the cluster waited 88 s for it to catch up."""
     cluster = lagging_cluster(2)
     cluster[1].group.transfer_to(2)
     cluster.run(3000)
@@ -171,7 +171,7 @@ def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
 
 
 def lose_state(node: Node) -> None:
-    """Let a node apply nothing more, as if its state were dropped or damaged."""
+    """Stop a node from applying entries, as if its state were dropped or corrupt."""
     node.rows.is_stalled = True
     node.group.applier.stall()
     node.tick()
@@ -212,7 +212,7 @@ def test_a_node_without_a_state_leads_only_to_pass_on_entries(is_alone_with_entr
 
 
 def test_a_node_alone_refuses_all_writes_when_its_disk_is_full() -> None:
-    """redis MISCONF: deletions are refused as well. Reads continue, and expired keys are still removed."""
+    """redis MISCONF: deletions are rejected as well. Reads continue, and expired keys are still removed."""
     node = single_node()
     node.ask("SET a 1", "SET b 1 PX 3000")
     fill(node, free_mb=10)
@@ -241,7 +241,7 @@ def test_the_floor_can_be_lowered_while_the_node_runs() -> None:
 
 
 def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> None:
-    """It continues as a follower. No write is refused."""
+    """It continues as a follower. No write is rejected."""
     cluster = three_nodes()
     fill(cluster[1], cluster[2])
     cluster.run(1_100)
@@ -250,7 +250,7 @@ def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> 
 
 
 def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_snapshot() -> None:
-    """It could not lead, but was asked to every ten seconds."""
+    """That member could not take over, but a transfer was attempted every ten seconds."""
     cluster = three_nodes(log_cache_bytes_max=0)
     cluster.isolate(3)
     cluster[1].ask("SET a 1")
@@ -303,7 +303,7 @@ def add_learner(cluster: Cluster, port: int = 7004) -> None:
 
 
 def test_a_learner_with_room_does_not_take_over_from_a_leader_that_is_short() -> None:
-    """A learner can't lead, so writes are refused as if no node had space."""
+    """A learner cannot become leader, so writes are rejected as if no node had space."""
     for cluster in (single_node().cluster, three_nodes()):
         voters = list(cluster.nodes.values())
         add_learner(cluster)
@@ -371,7 +371,7 @@ def test_a_follower_that_is_short_refuses_what_its_clients_would_have_passed_on(
 
 
 def kinds_of(replies: list[Any]) -> list[Any]:
-    """Return the replies, with "MISCONF" for each refusal."""
+    """Return the replies, with "MISCONF" for each rejection."""
     return ["MISCONF" if str(reply).startswith("MISCONF ") else reply for reply in replies]
 
 
@@ -418,7 +418,7 @@ def test_a_transaction_is_refused_as_a_whole_if_one_command_adds_data() -> None:
 
 
 def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
-    """Redis lets a script go on after its first write. Here that would use up the room for compactions."""
+    """Redis lets a script continue after its first write. Here that would exhaust compaction headroom."""
     node = single_node()
     ask_standalone(node, "MSET a 1 b 2")
     fill(node)
@@ -430,7 +430,7 @@ def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
 
 
 def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
-    """Storing its text is no write of the script."""
+    """Storing the script source does not count as a write by the script."""
     node = single_node()
     ask_standalone(node, "SET a 1")
     fill(node)
@@ -440,7 +440,7 @@ def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
 
 
 def test_script_load_takes_no_new_text_while_space_is_short() -> None:
-    """Texts filled the room that deletions need."""
+    """Script sources filled the space that deletions need."""
     node = single_node()
     (sha,) = ask_standalone(node, "SCRIPT LOAD return(1)")
     fill(node)
@@ -475,7 +475,7 @@ def test_a_burst_between_two_samples_does_not_fill_the_disk_of_a_follower() -> N
 
 
 def with_low_space(*node_ids: int) -> Cluster:
-    """These nodes are not short. But they have room for only two copies of the row of `LONG_WRITE`."""
+    """Return a cluster in which these nodes are above the floor, but fit only two `LONG_WRITE` rows."""
     cluster = three_nodes()
     for node_id in node_ids:
         cluster[node_id].disk_usage = DiskUsage(free_bytes=5 * MB, disk_bytes=16 * MB)
@@ -511,7 +511,7 @@ def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> Non
 
 @pytest.mark.slow
 def test_a_follower_with_little_room_takes_the_entry_if_the_majority_needs_it() -> None:
-    """The leader accepts the write before it misses node 2."""
+    """The leader accepts the write before it detects that node 2 is down."""
     cluster = with_low_space(3)
     cluster.isolate(2)
     cluster[1].connect_standalone().send(LONG_WRITE)
@@ -537,7 +537,7 @@ def test_full_disks_elect_a_leader_that_serves_reads() -> None:
     assert ask_standalone(cluster[2], "GET a", "DEL a") == [b"1", "MISCONF"]
 
 
-# -- a quorum that is gone -----------------------------------------------------------------------
+# -- quorum loss ---------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -593,7 +593,7 @@ def test_a_leader_whose_clock_jumps_confirms_its_reads() -> None:
 
 
 def test_a_follower_whose_clock_jumps_does_not_depose_the_leader() -> None:
-    """By its clock the leader was silent for a minute."""
+    """By its clock, the last heartbeat arrived a minute ago."""
     cluster = three_nodes()
     term = cluster[1].core.current_term
     cluster[2].clock.ns += 60_000 * MILLISECOND

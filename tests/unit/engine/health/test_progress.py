@@ -1,4 +1,4 @@
-"""Leaders that answer heartbeats but hold the group back, and slowness that no other leader would cure."""
+"""Leaders that send heartbeats but block progress, and slowness that a leader change would not fix."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LARGE_WRITE = [b"SET", b"large", b"x" * 4096]
 
 
 class SlowCluster(Cluster):
-    """A cluster that node 1 leads in term 1. Its fsyncs and messages take time, in steps of one tick."""
+    """A cluster led by node 1 in term 1, with fsync and network latency in steps of one tick."""
 
     def __init__(self, count: int = 3) -> None:
         super().__init__(count)
@@ -265,7 +265,7 @@ def test_late_replies_are_no_clock_skew(caplog: pytest.LogCaptureFixture) -> Non
     assert "clock" not in caplog.text
 
 
-# -- a disk that is full at once -----------------------------------------------------------------
+# -- a disk that fills up suddenly ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize("node_id", [2, 3])

@@ -1,4 +1,4 @@
-"""The log says why an election begins, and who is missing for a majority."""
+"""Log messages explain why an election starts, and which voters are missing for a quorum."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def cluster(caplog: pytest.LogCaptureFixture) -> Cluster:
 
 
 def lines(caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:
-    """Return level and sentence of these events, without the indexes."""
+    """Return the level and message of these events, without the indexes."""
     return [
         f"{record.levelname} {record.message.partition(', last index')[0]}"
         for record in caplog.records
@@ -72,7 +72,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
 
 @pytest.mark.slow
 def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """Nodes 4 and 5 have never heard each other before the election."""
+    """Nodes 4 and 5 exchanged no messages before the election."""
     cluster = Cluster(5)
     cluster.elect(1)
     cluster[1].is_stopped = cluster[2].is_stopped = cluster[3].is_stopped = True

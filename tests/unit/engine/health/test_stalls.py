@@ -84,7 +84,7 @@ def test_a_process_that_stood_still_saw_nothing_hang() -> None:
 
 
 def test_ordinary_fsyncs_are_no_stall_whatever_the_setting() -> None:
-    """disk_stall_ms 10, with fsyncs of 20 ms on all nodes, led to constant changes of the leader."""
+    """disk_stall_ms 10, with fsyncs of 20 ms on all nodes, caused constant leader changes."""
     disk = Watched(10)
     disk.begin()
     assert not disk.run(500)
@@ -99,7 +99,7 @@ def test_it_can_be_turned_off() -> None:
 
 
 def test_watched_work_is_done_between_its_begin_and_its_end() -> None:
-    """What the thread that syncs runs."""
+    """This wrapper runs on the sync thread."""
     watch = DiskStallDetector(DrivenClock(), RuntimeSettings(EngineConfig()), lambda: 0)
     seen: list[tuple[int, int]] = []
     work = watch.monitored(lambda: seen.append((watch._begun_count, watch._ended_count)))

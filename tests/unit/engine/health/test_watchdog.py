@@ -1,4 +1,4 @@
-"""The process that kills a node whose event loop hangs. `tests/integration/test_busy.py` has its `Busy`."""
+"""The watchdog kills a node whose event loop hangs. For `Busy`, see `tests/integration/test_busy.py`."""
 
 from __future__ import annotations
 

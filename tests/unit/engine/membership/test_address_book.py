@@ -62,7 +62,7 @@ def test_initial_members_are_reached_as_the_settings_say_until_the_log_says_more
 
 
 def test_a_node_shows_its_own_address_as_its_settings_have_it() -> None:
-    """They are right, whatever the log says."""
+    """Its settings take precedence over the log."""
     old = Member(1, "127.0.0.1", 6001)
     address_book, _ = address_book_of(membership_of(old, TWO, THREE))
     assert address_book.members[0] == ONE
@@ -116,7 +116,7 @@ def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) 
 
 
 def test_joining_nodes_come_with_their_address_and_leavers_keep_theirs() -> None:
-    """Removed members are told so for some time."""
+    """Removed members are notified of their removal for some time."""
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
     place = encode_address(JOINING_NODE, b"n")
     in_force.append(Membership((1, 2), learners=(4,), addresses=((4, place),), newest_id=4))

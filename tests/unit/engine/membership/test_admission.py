@@ -1,4 +1,4 @@
-"""A member's replies to nodes that want to join (`raftkv.engine.membership.admission`)."""
+"""A member's responses to join requests (`raftkv.engine.membership.admission`)."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from raftkv.raft.membership import Staged
 from raftkv.raft.types import NOBODY, ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes
 
-NONCE = b"of a newcomer..."
+NONCE = b"a joining node.."
 
 
 def told_cluster() -> Cluster:
-    """Return three nodes with their addresses in the log. The first one leads."""
+    """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
     return cluster
@@ -45,7 +45,7 @@ def ask(cluster: Cluster, node_id: int, request: Join) -> Answer:
 
 
 def answer_at(cluster: Cluster, node_id: int, request: Join, *, replaces: int = NOBODY) -> Answer:
-    """Return a member's answer to a node that it has invited."""
+    """Return a member's response to a node that it has invited."""
     cluster[node_id].admission.expect(request.nonce, Invitation(replaces, is_learner=False))
     return ask(cluster, node_id, request)
 
@@ -65,7 +65,7 @@ def answer_at(cluster: Cluster, node_id: int, request: Join, *, replaces: int = 
     ids=str,
 )
 def test_what_no_joining_node_says_closes_its_connection(changes: dict[str, object]) -> None:
-    """The log has empty nonces for initial members, so a request with one must not be taken for theirs."""
+    """Initial members have empty nonces in the log, so a request with an empty nonce must not match them."""
     cluster = told_cluster()
     with pytest.raises(ProtocolError, match=r"join request|invalid address|invalid join"):
         answer_at(cluster, 1, join(**changes))
@@ -90,7 +90,7 @@ def test_who_does_not_lead_says_who_does() -> None:
 
 
 def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
-    """`RetryLater`: the node asks again. `Rejected`: its process ends with the reason."""
+    """`RetryLater`: the node retries. `Rejected`: it exits with the reason."""
     cluster = told_cluster()
     assert answer_at(cluster, 1, join(), replaces=9) == Rejected(
         "node 9 is not a voter and cannot be replaced"
@@ -164,7 +164,7 @@ def test_an_invitation_does_not_undo_a_later_removal() -> None:
 
 
 def test_an_invited_member_says_whose_it_is() -> None:
-    """redis CLUSTER MEET. Strangers may send anything."""
+    """redis CLUSTER MEET. Non-members may send anything."""
     cluster = told_cluster()
     admission = cluster[2].admission
     answer = decode_struct(
@@ -189,6 +189,6 @@ def test_a_joining_node_at_the_address_of_a_learner_inherits_the_voter_that_it_w
 
 
 def test_a_request_for_another_cluster_admits_nobody() -> None:
-    """An outdated name can lead a redirected newcomer here."""
+    """A stale DNS name can send a redirected joining node here."""
     answer = answer_at(told_cluster(), 1, join(cluster_id=b"x" * 16))
     assert answer == RetryLater("127.0.0.1:7001 belongs to another cluster")

@@ -1,4 +1,4 @@
-"""Forming a cluster over real sockets, with both event loops."""
+"""Bootstrapping a cluster over real sockets, with both event loops."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def config_of(node_id: int, members: tuple[tuple[int, str], ...]) -> EngineConfi
 
 
 class PowerLoss(Exception):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 class Disk:
@@ -65,7 +65,7 @@ class Disk:
 
 
 class InitialMembers(Net):
-    """A net whose nodes form a cluster. Each of them can be started, stopped and emptied."""
+    """A network of nodes that bootstrap a cluster. Each node can be started, stopped and wiped."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,9 +73,9 @@ class InitialMembers(Net):
         self.random = random.Random()
         #: The configured members of a node, if they differ from the right ones.
         self.configured: dict[int, tuple[tuple[int, str], ...]] = {}
-        #: The newest cluster version that a node supports, if it is not the first.
+        #: The latest cluster version that a node supports, if it is not the first.
         self.cluster_versions: dict[int, int] = {}
-        #: What the nodes have said that they wait for.
+        #: The wait reasons that the nodes have reported.
         self.reasons: list[str] = []
         self.disks: dict[int, Disk] = {}
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
@@ -102,7 +102,7 @@ class InitialMembers(Net):
             self.tasks[node_id] = asyncio.get_running_loop().create_task(self.bootstrap_node(node_id))
 
     async def bootstrap_node(self, node_id: int) -> bytes:
-        """Run the steps of a node's start."""
+        """Run a node's startup steps."""
         disk = self.disks[node_id]
         config = config_of(node_id, self.configured.get(node_id, self.members()))
         identity = open_identity(disk, config, nonce=self.random.randbytes(16))
@@ -122,7 +122,7 @@ class InitialMembers(Net):
         await self.nodes[node_id].transport.close()
 
     async def bootstrapped(self, *node_ids: int) -> bytes:
-        """Wait until these nodes have formed a cluster. Return its id."""
+        """Wait until these nodes have bootstrapped a cluster. Return its id."""
         found = {await self.tasks[node_id] for node_id in node_ids}
         assert found == {self.disks[node_id].saved.cluster_id for node_id in node_ids}
         (cluster_id,) = found
@@ -158,7 +158,7 @@ def test_three_empty_nodes_bootstrap_one_cluster(with_cluster: WithCluster) -> N
 def test_a_cluster_begins_at_the_lowest_cluster_version_of_its_initial_members(
     with_cluster: WithCluster,
 ) -> None:
-    """All initial members save the cluster version, because any of them may lead first."""
+    """All initial members save the cluster version, because any of them may be the first leader."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
@@ -218,7 +218,7 @@ def test_a_node_that_loses_power_at_any_save_ends_bootstrapped(
 
 
 def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithCluster) -> None:
-    """The node stopped between agreeing and forming, and the third node is now down."""
+    """The node stopped between agreeing and bootstrapping, and the third node is now down."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
@@ -287,7 +287,7 @@ class DeafPort:
 
 
 def test_a_node_learns_from_being_asked() -> None:
-    """A question contains the report of its sender. That is enough if only one direction works."""
+    """A request contains the report of its sender. That is enough if only one direction works."""
     members = ((1, "a:1"), (2, "b:1"))
     disk, port = Disk(), DeafPort()
     peer = Identity(2, members, b"2" * 16)
@@ -341,7 +341,7 @@ def test_the_list_no_longer_changes_the_identity_of_a_member() -> None:
 
 
 def test_members_may_change_before_anything_is_agreed() -> None:
-    """The operator corrects a list that the nodes have refused."""
+    """The operator corrects a list that the nodes have rejected."""
     disk = Disk(replace(BOOTSTRAPPED, agreed=(), cluster_id=None))
     three = (*BOOTSTRAPPED.members, (3, "c:1"))
     assert open_identity(disk, config_of(1, three), nonce=b"").members == three
@@ -355,7 +355,7 @@ def test_a_bootstrapped_node_answers_reports_only() -> None:
         answer(b"garbage")
 
 
-# -- restoring at the start --
+# -- restoring at startup --
 
 
 class RestoringMembers(InitialMembers):

@@ -1,4 +1,4 @@
-"""Forming a cluster: all decisions, and random sequences of crashes, late reports and lost disks."""
+"""Bootstrapping a cluster: all decisions, and random sequences of crashes, late reports and lost disks."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def identity(node_id: int, state: str) -> Identity:
         "agreed": replace(empty, agreed=AGREED),
         "agreed before": replace(empty, agreed=AGREED_BEFORE),
         "bootstrapped": replace(empty, agreed=AGREED, cluster_id=cluster_id_of(AGREED)),
-        "formed before": replace(empty, agreed=AGREED_BEFORE, cluster_id=cluster_id_of(AGREED_BEFORE)),
-        "formed, wrong id": replace(empty, agreed=AGREED, cluster_id=bytes(16)),
+        "earlier cluster": replace(empty, agreed=AGREED_BEFORE, cluster_id=cluster_id_of(AGREED_BEFORE)),
+        "wrong cluster id": replace(empty, agreed=AGREED, cluster_id=bytes(16)),
         "other members": replace(empty, members=MEMBERS[:2]),
         "other address": replace(empty, members=((1, "x:1"), *MEMBERS[1:])),
     }[state]
@@ -66,8 +66,8 @@ PEER_STATES = (
     "agreed",
     "agreed before",
     "bootstrapped",
-    "formed before",
-    "formed, wrong id",
+    "earlier cluster",
+    "wrong cluster id",
     "other members",
     "other address",
 )
@@ -75,13 +75,13 @@ PEER_STATES = (
 
 def expected(own: str, peers: set[str]) -> type[Decision]:
     """Return the expected decision. The first matching rule counts."""
-    if own == "empty" and len(peers & {"bootstrapped", "formed before", "formed, wrong id"}) == 1:
+    if own == "empty" and len(peers & {"bootstrapped", "earlier cluster", "wrong cluster id"}) == 1:
         return JoinCluster
     if own == "agreed" and "bootstrapped" in peers:
         return Bootstrap
-    if peers & {"bootstrapped", "formed before", "formed, wrong id", "other members", "other address"}:
-        # One that agreed to the lost directory joins what was formed with it.
-        return Bootstrap if own == "agreed before" and "formed before" in peers else Blocked
+    if peers & {"bootstrapped", "earlier cluster", "wrong cluster id", "other members", "other address"}:
+        # A node that agreed with the lost directory joins the cluster bootstrapped with it.
+        return Bootstrap if own == "agreed before" and "earlier cluster" in peers else Blocked
     if "absent" in peers:
         return Wait
     if "agreed before" in peers | {own}:
@@ -108,7 +108,7 @@ def test_each_combination_of_reports_has_its_decision(own: str, second: str, thi
 
 
 def test_a_single_member_needs_nobody() -> None:
-    """A cluster with one node is formed at once, in the same two steps."""
+    """A cluster with one node is bootstrapped immediately, in the same two steps."""
     own = Identity(1, MEMBERS[:1], nonce(1))
     agree = decide(own, {})
     assert agree == Agree(((1, nonce(1)),), 1)
@@ -119,7 +119,7 @@ def test_a_single_member_needs_nobody() -> None:
 @pytest.mark.parametrize(
     ("changes", "peers", "reason"),
     [
-        ({}, ("bootstrapped", "formed before"), "stop the nodes of the wrong cluster"),
+        ({}, ("bootstrapped", "earlier cluster"), "stop the nodes of the wrong cluster"),
         ({"restored": bytes(16)}, ("bootstrapped", "bootstrapped"), "would discard the restored data"),
         (
             {"seen_cluster_id": bytes(16)},
@@ -127,7 +127,7 @@ def test_a_single_member_needs_nobody() -> None:
             "but no listed member is reachable; start its members",
         ),
         ({"node_id": 0}, ("empty", "empty"), "this node is not in `members`"),
-        ({"agreed": AGREED}, ("formed before", "empty"), "is bootstrapping another one"),
+        ({"agreed": AGREED}, ("earlier cluster", "empty"), "is bootstrapping another one"),
     ],
 )
 def test_a_node_that_can_neither_join_nor_bootstrap_says_why(
@@ -201,12 +201,12 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     ],
 )
 def test_a_report_that_no_node_makes_is_refused(report: Identity) -> None:
-    """It would be saved as part of what was agreed to."""
+    """It would be saved as part of the agreement."""
     with pytest.raises(ProtocolError, match="invalid bootstrap report: "):
         decode_report(encode_report(report))
 
 
-# -- random lives --
+# -- randomized runs --
 
 
 @dataclass
@@ -299,7 +299,7 @@ class World:
         for disk in bootstrapped:
             assert (disk.node_id, disk.nonce) in disk.agreed, "an emptied node joined"
             for _, other in disk.agreed:
-                assert self.directories[other].agreed == disk.agreed, "formed without everybody's agreement"
+                assert self.directories[other].agreed == disk.agreed, "bootstrap was not unanimous"
                 assert self.directories[other].cluster_id in (None, disk.cluster_id), "in two clusters"
         present = {process.disk.cluster_id for process in self.nodes.values()} - {None}
         assert len(present) <= self.nets, "two clusters of the same members"
@@ -370,7 +370,7 @@ def test_initial_members_of_one_backup_bootstrap_a_cluster() -> None:
     assert decode_report(encode_report(directories[1])) == directories[1]
 
 
-# -- restoring at the start --
+# -- restoring at startup --
 
 
 def restoring(node_id: int, index: int = 0) -> Identity:

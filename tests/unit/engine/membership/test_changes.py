@@ -54,7 +54,7 @@ def roles_at(node: Node) -> dict[int, bytes]:
 
 
 def told_cluster() -> Cluster:
-    """Return three nodes with their addresses in the log. The first one leads."""
+    """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
     return cluster
@@ -65,7 +65,7 @@ def name_of(node_id: int) -> str:
     return member_name(CLUSTER_ID, node_id)
 
 
-# -- taking in ------------------------------------------------------------------------------------
+# -- adding members -------------------------------------------------------------------------------
 
 
 def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
@@ -98,7 +98,7 @@ def test_a_learner_stays_one_until_it_is_promoted() -> None:
 
 
 def test_who_has_not_caught_up_is_not_promoted() -> None:
-    """A voter that lacks many entries would delay commits (thesis §4.2.1)."""
+    """A voter that is far behind would delay commits (thesis §4.2.1)."""
     cluster = told_cluster()
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004") == 4
@@ -168,11 +168,11 @@ def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> No
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN timed out waiting for the change")
 
 
-# -- letting go -----------------------------------------------------------------------------------
+# -- removing members -----------------------------------------------------------------------------
 
 
 def test_a_removed_node_counts_no_more_and_knows_it() -> None:
-    """RAFT REMOVE returns when only the new voters decide. A repeated command returns that it was done."""
+    """RAFT REMOVE returns once the new membership is in effect. A repeated command reports the removal."""
     cluster = told_cluster()
     assert ask(cluster[1], "RAFT REMOVE 3") == b"OK"
     assert cluster[1].core.committed_membership.voters == (1, 2)
@@ -183,7 +183,7 @@ def test_a_removed_node_counts_no_more_and_knows_it() -> None:
 
 
 def test_the_leader_can_be_removed_too() -> None:
-    """Raft §6: it leads until its removal is committed. Then another node leads."""
+    """Raft §6: it remains the leader until its removal is committed."""
     cluster = told_cluster()
     assert ask(cluster[1], "RAFT REMOVE 1") == b"OK"
     cluster.run_until(lambda: cluster.leader is not None and cluster.leader.node_id in (2, 3))
@@ -265,7 +265,7 @@ def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
     assert cluster[1].core.membership.voters == (1, 2, 3)
 
 
-# -- who is asked ---------------------------------------------------------------------------------
+# -- redirects ------------------------------------------------------------------------------------
 
 
 @pytest.mark.sampled
@@ -305,7 +305,7 @@ def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
 
 
 def test_leadership_goes_to_whom_is_named() -> None:
-    """thesis §3.10: the reply comes when another node leads."""
+    """thesis §3.10: the reply is sent once another node is the leader."""
     cluster = three_nodes()
     assert ask(cluster[1], "RAFT TRANSFER 1") == 1
     assert ask(cluster[1], "RAFT TRANSFER 3") == 3
@@ -383,7 +383,7 @@ def test_snapshots_on_their_way_are_shown() -> None:
 
 
 def test_members_tell_what_a_node_knows() -> None:
-    """Only the leader knows how far the others are."""
+    """Only the leader tracks replication progress."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     cluster.run(200)

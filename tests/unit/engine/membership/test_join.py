@@ -1,4 +1,4 @@
-"""A node that joins: the nodes that it asks, and what it makes of their answers."""
+"""A joining node: which members it contacts, and how it handles their responses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ADMITTED = Admitted(4, CLUSTER_ID, [])
 
 
 class ScriptedMembers:
-    """A transport that returns the answers that the test gives, and records the questions."""
+    """A transport that returns scripted responses and records the requests."""
 
     def __init__(self, *answers: Answer | Exception) -> None:
         self.asked: list[Address] = []

@@ -14,7 +14,7 @@ from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
 
 
 def told_cluster() -> Cluster:
-    """Return three nodes with their addresses in the log. The first one leads."""
+    """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
     return cluster
@@ -84,7 +84,7 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
 
 @pytest.mark.slow
 def test_a_follower_that_missed_the_move_of_its_leader_catches_up() -> None:
-    """Only node 1 lists the new address. Node 3 learns it from there."""
+    """Only node 1 lists the new address, and passes it to node 3."""
     cluster = told_cluster()
     cluster.isolate(3)
     cluster.restart(1, members=listing(7001, 7009, 7003))
@@ -100,7 +100,7 @@ def test_a_follower_that_missed_the_move_of_its_leader_catches_up() -> None:
 
 @pytest.mark.slow
 def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
-    """Its log is empty, and the leader knows its old address alone: its setting `members` helps."""
+    """Its log is empty and the leader has only its old address, so it relies on its `members` setting."""
     cluster = told_cluster()
     cluster.cut = {(member, 4) for member in (1, 2, 3)}
     assert join(cluster, 7004) == 4
@@ -191,7 +191,7 @@ def test_members_that_moved_find_each_other_through_a_third() -> None:
     check_whole(cluster, {1: 8001, 2: 8002, 3: 7003})
 
 
-# --- what is refused ------------------------------------------------------------------------------
+# --- rejected moves -------------------------------------------------------------------------------
 
 
 def report(
@@ -214,7 +214,7 @@ def test_an_address_of_a_running_member_is_not_given_away() -> None:
 
 
 def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
-    """Its settings have the address of another member, which is refused each time."""
+    """Its settings have the address of another member, which is rejected each time."""
     cluster = told_cluster()
     cluster.run(100)
     dialed = dict(cluster[1].links.peers)

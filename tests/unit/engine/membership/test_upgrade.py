@@ -1,4 +1,4 @@
-"""The cluster version rises when all members support the next one. All nodes show who prevents it."""
+"""The cluster version increases once all members support the next one. All nodes report the blockers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of intact and damaged directories, which must not change them."""
+"""Checks of intact and corrupt directories, which must not change them."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def nobody(*_: object) -> None:
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return an undamaged directory. Tests work on copies."""
+    """Return an intact directory. Tests work on copies."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
 @pytest.fixture
 def copy(whole: Path, tmp_path: Path) -> Path:
-    """Return a copy to damage."""
+    """Return a copy that the test may corrupt."""
     return Path(shutil.copytree(whole, tmp_path / "data"))
 
 
@@ -163,7 +163,7 @@ def test_missing_table_is_found(copy: Path, pattern: str) -> None:
 def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: str) -> None:
     """In any file that a node reads, and without a crash.
 
-    Damaged filters are not reported. RocksDB reads without them, which only costs time.
+    Corrupt filters are not reported. RocksDB reads without them, which only costs time.
     """
     source = random.Random(SEED)
     place = whole / name
@@ -219,7 +219,7 @@ def test_damaged_pointer_is_found(copy: Path, content: bytes) -> None:
 
 
 def test_state_that_no_pointer_names_is_found(copy: Path) -> None:
-    """An older state would be taken for the newest."""
+    """An older state would be mistaken for the latest."""
     shutil.copytree(copy / "state", copy / "state-1")
     assert [part for part, _ in found_in(copy)] == ["STATE"]
 
@@ -231,7 +231,7 @@ def test_unfinished_restore_is_found(copy: Path) -> None:
 
 
 def test_log_with_a_gap_is_found(copy: Path) -> None:
-    """At its start, a node reads only the newest entries."""
+    """At startup, a node reads only the latest entries."""
     change_log(copy, e100=None)
     assert found_in(copy) == [("log", "entries 100 to 100 are missing before entry 101")]
 
@@ -384,7 +384,7 @@ def test_report_of_very_much_damage_is_bounded(copy: Path) -> None:
 
 
 def test_quick_check_reads_no_rows(copy: Path) -> None:
-    """It is used before commands that continue at once, and must not take hours."""
+    """Other commands run this check first, so it must not take hours."""
     change_state(copy, {b"\x09": b""})
     assert check_quickly(copy, nobody).is_intact
 
@@ -408,7 +408,7 @@ def without_cluster(path: Path, *, restored: bytes) -> Path:
 
 
 def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
-    """The log is created before the state. Nothing can be lost before the cluster is formed."""
+    """The log is created before the state. Nothing can be lost before the cluster is bootstrapped."""
     report = check_fully(without_cluster(tmp_path / "data", restored=b""), nobody, check_rows)
     assert report.findings == []
     assert report.notes == ["the cluster is not bootstrapped yet"]
@@ -418,7 +418,7 @@ def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
 def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_bootstrapped(
     tmp_path: Path, lost: str
 ) -> None:
-    """The node refuses to start as well, instead of creating them anew."""
+    """The node also refuses to start, instead of recreating the stores."""
     path = without_cluster(tmp_path / "data", restored=b"r" * 16)
     KvStore(path / "state", create=True).close()
     shutil.rmtree(path / lost)

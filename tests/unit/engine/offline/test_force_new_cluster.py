@@ -1,4 +1,4 @@
-"""Forcing a new cluster from one survivor: its members and id, and refusals."""
+"""Forcing a new cluster from one survivor: its members and id, and rejections."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.unit.engine.storage.states import send, snapshot_at
 
 
 class _Crash(BaseException):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 def crash() -> None:
@@ -64,7 +64,7 @@ def planned(path: Path) -> Recovery:
 
 
 def last_entry(path: Path) -> Entry:
-    """Return the newest entry of the log."""
+    """Return the latest entry of the log."""
     store = LogStore(path / "log", create=False)
     log = store.log()
     (entry,) = log.read(log.last_index, log.last_index + 1, 1 << 20)
@@ -164,7 +164,7 @@ def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
 
 
 def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -> None:
-    """For example, if the first leader was lost at once."""
+    """For example, if the first leader was lost immediately."""
     store = LogStore(copy / "log", create=False)
     store.log().append(None, [Entry(TERM, LAST_INDEX, MEMBERSHIP, encode_membership(Membership((1, 2, 3))))])
     store.log().append(None, [Entry(TERM, LAST_INDEX - 1, 0, b"")])  # cuts it off
@@ -178,7 +178,7 @@ def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -
 def test_crash_in_between_is_repaired_by_doing_it_again(
     whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At each call that makes something durable. The node never leads under the old id."""
+    """Crash at each call that makes data durable. The node never becomes leader under the old id."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a crash leaves temporary directories
     for calls_before in range(100):
         path = Path(shutil.copytree(whole, tmp_path / str(calls_before)))
@@ -231,7 +231,7 @@ def test_directory_that_has_changed_is_refused(copy: Path) -> None:
 
 
 def test_damaged_directory_is_refused(copy: Path) -> None:
-    """Otherwise all new nodes would get the damaged data."""
+    """Otherwise all new nodes would get the corrupt data."""
     wal = next((copy / "log").glob("*.sst"))
     content = bytearray(wal.read_bytes())
     content[50] ^= 1

@@ -140,7 +140,7 @@ class Incoming:
         for name in corrupt:
             self.data[name] = bytearray()
         if corrupt and self.finishes == 3:
-            raise SnapshotRefused("damaged again and again")
+            raise SnapshotRefused("repeatedly corrupt")
         self.is_complete = not corrupt
         return corrupt
 
@@ -157,7 +157,7 @@ class Disk(Jobs):
         self.incoming: dict[bytes, Incoming] = {}
         #: Ids of the opened snapshots.
         self.opened: list[bytes] = []
-        #: Ids of snapshots that are refused.
+        #: Ids of snapshots that are rejected.
         self.unwanted: set[bytes] = set()
 
     def check_offer(self, offer: Offer) -> Callable[[], Any]:
@@ -215,7 +215,7 @@ class Rig:
             self.start_follower(node_id)
 
     def start_leader(self, node_id: int) -> None:
-        """Start the leader's process anew."""
+        """Restart the leader's process."""
         self.reads[node_id] = Jobs()
         self.senders[node_id] = SnapshotSender(
             node_id=node_id,
@@ -227,7 +227,7 @@ class Rig:
         )
 
     def start_follower(self, node_id: int) -> None:
-        """Start the follower's process anew, with the same disk. Pending jobs are lost."""
+        """Restart the follower's process with the same disk. Pending jobs are lost."""
         self.disks[node_id].waiting.clear()
         self.receivers[node_id] = SnapshotReceiver(
             limits=self.limits,

@@ -1,4 +1,4 @@
-"""Backups: one at a time, read ahead, and removed when they are not read any more."""
+"""Serving backups: one at a time, with read-ahead, and cleanup of abandoned ones."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_what_comes_next_is_read_ahead(bench: Bench) -> None:
     ("name", "offset"), [("../IDENTITY", 0), ("LOCK", 0), ("CURRENT", 100), ("CURRENT", -1)]
 )
 def test_only_the_files_of_the_snapshot_are_read(bench: Bench, name: str, offset: int) -> None:
-    """Whatever the name says."""
+    """The requested name is untrusted."""
     with pytest.raises(BackupError, match="not part of the snapshot"):
         bench.read(bench.begun(), name, offset)
 
@@ -157,7 +157,7 @@ def test_backup_is_one_at_a_time(bench: Bench) -> None:
 
 
 def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> None:
-    """Also if the snapshot was removed while the client verified its copy."""
+    """Even if the snapshot was removed while the client verified its copy."""
     bench.backups.end(bench.begun())
     backup_id = bench.begun()
     with pytest.raises(BackupError, match="no such backup"):
@@ -197,7 +197,7 @@ def test_empty_node_has_nothing_to_back_up(tmp_path: Path) -> None:
 
 
 def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> None:
-    """After `raftkv backup` was killed, the next backup was refused for a minute."""
+    """After `raftkv backup` was killed, the next backup was rejected for a minute."""
     is_gone = False
     bench.begun(lambda: is_gone)
     with pytest.raises(BackupError, match="another backup is in progress"):
@@ -215,7 +215,7 @@ def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench
 
 
 def test_concurrent_reads_get_their_own_ranges(bench: Bench) -> None:
-    """Also if they begin at the same offset, and if they are more than the sender's window."""
+    """Even if they begin at the same offset, and if they are more than the sender's window."""
     backup_id = bench.begun()
     ranges = [(offset, length) for offset in range(6) for length in (1, 2)]
     reads = {each: bench.backups.read(backup_id, "CURRENT", *each, stays) for each in ranges}

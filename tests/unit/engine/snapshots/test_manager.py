@@ -104,7 +104,7 @@ class Side:
 
 @pytest.fixture
 def sides(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
-    """Return a leader, node 1, and a follower, node 2, that lacks most entries."""
+    """Return a leader, node 1, and a follower, node 2, that is missing most entries."""
     with ExitStack() as stack:
         yield (
             Side(tmp_path / "leader", 20, is_leader=True, stack=stack),
@@ -209,7 +209,7 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
         pauses.append(pause)
     assert pauses == [1, 2, 4, 8, 8]
     assert leader.sent_to == [(2, 0)] * 5
-    assert not read_corruption(follower.data_dir.state_path), "that would not have made enough room"
+    assert not read_corruption(follower.data_dir.state_path), "that would not have made enough space"
     follower.space.floor_bytes = 0
     fill(leader.kv_store, 21, term=TERM)
     leader.manager.send_to(2)
@@ -225,7 +225,7 @@ def test_leader_reacts_to_the_code_of_a_refusal_and_not_to_its_text(
     actions = []
 
     def refuse(_offer: Offer) -> None:
-        refusal = SnapshotRefused("it is damaged")
+        refusal = SnapshotRefused("it is corrupt")
         refusal.code = code
         raise refusal
 
@@ -263,7 +263,7 @@ def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
 def test_snapshot_that_the_log_does_not_go_on_behind_is_offered_to_nobody_else(
     sides: tuple[Side, Side],
 ) -> None:
-    """It would need another one at once. The next snapshot waits until no node is being sent this one."""
+    """They would immediately need another. The next snapshot waits until all transfers of this one end."""
     leader, follower = sides
     leader.manager.send_to(2)
     leader.jobs.run()
@@ -394,7 +394,7 @@ def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
 
 
 def test_a_damaged_state_is_not_offered(sides: tuple[Side, Side]) -> None:
-    """A follower without room deletes its own data because of an offer."""
+    """A follower without space deletes its own data because of an offer."""
     leader, _ = sides
     flip_bit(largest_table(leader.data_dir.state_path))
     leader.manager.send_to(2)

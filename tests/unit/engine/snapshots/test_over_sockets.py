@@ -1,4 +1,4 @@
-"""A snapshot transfer over real sockets, with disks that finish their jobs one turn later."""
+"""A snapshot transfer over real sockets, with disks that finish their jobs one iteration later."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.engine.storage.errors import SnapshotErrorCode
 from tests.unit.engine.snapshots.rig import Disk, Files, Jobs, MemorySource
 from tests.unit.engine.transport.loopback import LOOPS, Net, Node, eventually, run_with
 
-#: The default window and chunk size. A broken connection is noticed at once.
+#: The default window and chunk size. A broken connection is detected immediately.
 LIMITS = TransferLimits(retry_ms=50)
 
 

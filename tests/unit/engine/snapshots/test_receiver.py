@@ -91,7 +91,7 @@ class Follower:
 
 
 def test_an_offer_is_opened_and_a_window_of_chunks_asked_for() -> None:
-    """The receiver requests the chunks. The leader gets a reply to its offer at once."""
+    """The receiver requests the chunks. The leader gets a reply to its offer immediately."""
     follower = Follower()
     follower.hear(an_offer())
     assert follower.said() == [KeepAlive(SOURCE.snapshot_id, 0)]
@@ -126,7 +126,7 @@ def test_a_chunk_that_overtook_another_one_waits_for_it() -> None:
 
 @pytest.mark.parametrize(("window", "chunk", "wants"), [(2, 1000, [64, 64]), (100, 50, [50] * 4)])
 def test_the_leaders_limits_count_too(window: int, chunk: int, wants: list[int]) -> None:
-    """The leader would refuse larger requests."""
+    """The leader would reject larger requests."""
     found = Follower().fetching(an_offer(window=window, chunk=chunk))
     assert [length for _, _, length in found] == wants
 
@@ -197,7 +197,7 @@ def test_a_chunk_that_nobody_asked_for_is_ignored() -> None:
 
 
 def test_a_damaged_chunk_is_not_written_and_asked_for_again_after_a_while() -> None:
-    """Not at once. Otherwise a leader with broken memory would get requests as fast as the link allows."""
+    """Without the delay, a leader with faulty memory would get requests as fast as the link allows."""
     follower = Follower()
     follower.fetching()
     good = make_chunk(SOURCE.snapshot_id, "a", 0, SOURCE.read("a", 0, 64))
@@ -226,7 +226,7 @@ def test_what_does_not_come_is_asked_for_again_less_and_less_often() -> None:
 
 
 def test_a_slow_rate_is_waited_for() -> None:
-    """A window of four chunks of 64 bytes takes 0.4 s at 640 bytes per second, plus 0.1 s of silence."""
+    """A window of four 64-byte chunks takes 0.4 s at 640 bytes per second, plus a 0.1 s retry timeout."""
     follower = Follower()
     follower.fetching(an_offer(rate=640, chunk=64))
     follower.rig.pass_time(49)
@@ -264,7 +264,7 @@ def test_a_leader_that_is_silent_for_too_long_is_given_up() -> None:
 
 
 def test_a_disk_that_takes_its_time_is_no_silence_of_the_leader() -> None:
-    """Meanwhile nothing is requested. If the leader offers again, it learns that this node is busy."""
+    """Nothing is requested meanwhile. A repeated offer gets a keep-alive response."""
     follower = Follower()
     for name, offset, length in follower.fetching():
         follower.answer(name, offset, length)
@@ -333,7 +333,7 @@ def test_the_next_leader_with_the_same_snapshot_is_asked_for_the_rest() -> None:
 
 
 def test_an_offer_in_another_nodes_name_raises() -> None:
-    """STYLE 7."""
+    """Invalid input from a peer raises ProtocolError."""
     with pytest.raises(ProtocolError, match="node 3 offered a snapshot on behalf of node 1"):
         Follower().hear(an_offer(), leader=3)
 
@@ -360,7 +360,7 @@ def test_a_snapshot_that_is_not_wanted_is_declined() -> None:
 
 
 def test_files_that_are_damaged_on_the_disk_are_asked_for_again_and_not_forever() -> None:
-    """A leader with a damaged file would send the same bytes every time."""
+    """A leader with a corrupt file would send the same bytes every time."""
     follower = Follower()
     broken = MemorySource(dict(SOURCE.files))
     broken.files = {**SOURCE.files, "b": b"z" * 170}
@@ -372,6 +372,6 @@ def test_files_that_are_damaged_on_the_disk_are_asked_for_again_and_not_forever(
         said = follower.said()
         wants = [(each.name, each.offset, each.length) for each in said if isinstance(each, ChunkRequest)]
     assert follower.receiver.progress() is None
-    assert said == [Decline(SOURCE.snapshot_id, "damaged again and again")]
+    assert said == [Decline(SOURCE.snapshot_id, "repeatedly corrupt")]
     assert follower.incoming.writes.count(("a", 0)) == 1
     assert follower.incoming.writes.count(("b", 0)) == 3

@@ -217,8 +217,8 @@ def test_the_end_of_a_transfer_is_told_once() -> None:
     for _ in range(2):
         rig.deliver_message(2, 1, Done(SOURCE.snapshot_id))
     rig.offer(1, 3, SOURCE)
-    rig.deliver_message(3, 1, Decline(SOURCE.snapshot_id, "no room", SnapshotErrorCode.NO_SPACE))
-    assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER), (3, "no room", SnapshotErrorCode.NO_SPACE)]
+    rig.deliver_message(3, 1, Decline(SOURCE.snapshot_id, "no space", SnapshotErrorCode.NO_SPACE))
+    assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER), (3, "no space", SnapshotErrorCode.NO_SPACE)]
 
 
 def test_a_follower_that_is_silent_for_too_long_is_given_up() -> None:

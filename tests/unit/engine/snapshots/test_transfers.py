@@ -17,7 +17,7 @@ STEPS = 600
 
 
 class Storm:
-    """The events of one seed. The newest leader offers its newest snapshot, as its core would request."""
+    """The events of one seed. The latest leader offers its latest snapshot, as its core would request."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -98,7 +98,7 @@ def test_every_transfer_ends_and_brings_the_same_bytes(seed: int) -> None:
     rig = storm.rig
     for _ in range(STEPS):
         storm.step()
-    # From now on the links work. Followers without the newest snapshot are offered it.
+    # From now on the links work. Followers without the latest snapshot are offered it.
     for link in rig.links.values():
         link.is_up = True
     for _ in range(3 * LIMITS.abandon_ms * MILLISECOND // TICK_NS):

@@ -1,7 +1,7 @@
 """Records the order of fsync, rename and delete calls, which decides what a power loss can undo.
 
 A killed process loses nothing that it wrote, so no other test would notice a missing fsync. Syncs that
-RocksDB does by itself are not recorded, only those that are requested.
+RocksDB does internally are not recorded, only those that are requested.
 """
 
 from __future__ import annotations

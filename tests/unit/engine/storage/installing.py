@@ -114,7 +114,7 @@ def check(directory: Path) -> EntryId:
 
 @contextmanager
 def end_after(calls_before: int, end: Callable[[], None]) -> Iterator[list[str]]:
-    """Call `end` instead of the call after so many. Return the calls that were made."""
+    """Call `end` instead of the next call after `calls_before` calls. Yield the recorded calls."""
     calls: list[str] = []
 
     def ending(name: str, real: Callable[..., object]) -> Callable[..., object]:

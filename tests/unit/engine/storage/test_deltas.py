@@ -1,4 +1,4 @@
-"""Splices describe a row by its difference from the row before (`raftkv.engine.storage.deltas`)."""
+"""Deltas encode a row as a difference from its previous version (`raftkv.engine.storage.deltas`)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.engine.group.batch import Changes, Payload, decode_payload, encode_p
 from raftkv.engine.storage.deltas import WrongBase, delta_of, resolve
 from raftkv.engine.storage.row_store import Delta
 
-#: With few different bytes, the common beginning and the common end often overlap.
+#: With few distinct bytes, the common prefix and suffix often overlap.
 TEXTS = st.text("ab", max_size=80).map(str.encode) | st.binary(max_size=80)
 
 
@@ -57,7 +57,7 @@ def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
 
 
 def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
-    """Leading zeros vanish in a number, and the common beginning may overlap the common end."""
+    """Leading zeros vanish in an integer, and the common prefix may overlap the common suffix."""
     draw = Random(0)
     for _ in range(2000):
         left, old, new, right = (

@@ -1,4 +1,4 @@
-"""Ownership of a data directory: refusals with their texts, and directories after a crash."""
+"""Data directory ownership, error messages and crash recovery."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("next_release")
 def test_a_cluster_version_is_in_force_in_the_directory_before_it_is_stored(tmp_path: Path) -> None:
-    """So an older release never reads an entry or a row of a cluster version that it does not know."""
+    """This keeps an older release from reading entries or rows of an unsupported cluster version."""
     directory = DataDir.open(tmp_path, 1)
     directory.prepare_cluster_version(encode_cluster_version(1))
     assert read_format(tmp_path) == 1
@@ -114,7 +114,7 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
 
 
 def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Path) -> None:
-    """A node repairs damage by itself, but must leave the directory of a newer release alone."""
+    """A node recovers from corruption automatically, but must not touch a newer release's directory."""
     (tmp_path / "log").mkdir()
     (tmp_path / "IDENTITY").touch()
 
@@ -210,11 +210,11 @@ def test_a_directory_keeps_its_node_nonce_and_cluster(tmp_path: Path, other: Ide
 
 
 class _Crash(BaseException):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 def crash_after(calls_before: int, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Raise instead of the call after so many of those that replace a file.
+    """Raise instead of the call after `calls_before` calls that replace a file.
 
     Return the calls that were made.
     """
@@ -365,7 +365,7 @@ def test_full_disk_gets_the_room_that_was_set_aside_at_the_start(
     directory.reserve_space(100 << 20)
     assert not (tmp_path / "RESERVE").exists()
     usage = usage._replace(free=150 << 20)
-    (tmp_path / "RESERVE").touch()  # a loss of power can leave it empty
+    (tmp_path / "RESERVE").touch()  # a power loss can leave it empty
     directory.reserve_space(100 << 20)
     assert (tmp_path / "RESERVE").stat().st_size == 50 << 20
     directory.close()

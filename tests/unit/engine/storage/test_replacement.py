@@ -21,7 +21,7 @@ DATABASES = ("log", "state")
 
 
 class _Crash(BaseException):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 def make_old(path: Path) -> None:
@@ -46,7 +46,7 @@ def start(path: Path) -> Identity | None:
 
 
 def maybe_replace(path: Path, calls_max: int) -> bool:
-    """Replace the identity, but crash after so many calls. Return True if they were enough."""
+    """Replace the identity, but crash after `calls_max` calls. Return True if the replacement completed."""
     calls = itertools.count()
 
     def call(real: Callable[..., None], *arguments: object) -> None:

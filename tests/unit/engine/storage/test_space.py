@@ -37,7 +37,7 @@ def test_the_floor_is_at_most_a_quarter_of_the_disk() -> None:
 
 
 def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
-    """Otherwise writes would be refused and accepted in turns at the limit."""
+    """Otherwise the node would flap between rejecting and accepting writes."""
     disk, usage = space(200)
     usage.free_bytes = 319 * MB
     disk.sample()

@@ -120,7 +120,7 @@ def test_request_during_a_sync_waits_for_the_next_one(driven: Driven) -> None:
 
 
 def test_one_sync_covers_all_that_was_asked_meanwhile(driven: Driven) -> None:
-    """Group commit: the newest ticket is reported, once for each sync."""
+    """Group commit: the latest ticket is reported, once for each sync."""
     driven.writer.request(1)
     driven.sync.wait_begun()
     for ticket in range(2, 100):

@@ -14,7 +14,7 @@ from tests.unit.engine.transport.loopback import DEADLINE_S, HOST
 
 
 class Echo(asyncio.Protocol):
-    """Returns what it receives. After the end of the input, it says goodbye in a later turn."""
+    """Returns what it receives. After the end of the input, it says goodbye in a later iteration."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport

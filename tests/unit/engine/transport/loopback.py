@@ -84,7 +84,7 @@ class Node:
 
     transport: Transport
     peers: dict[int, Address]
-    #: Returns the refusal of a node. If it is None, only peers are accepted.
+    #: Returns the rejection of a node. If it is None, only peers are accepted.
     check_peer: CheckPeer | None
     received: list[tuple[int, list[Message]]] = field(default_factory=list)
     #: (sender, body)
@@ -110,7 +110,7 @@ class Net:
         self.network = network or TcpNetwork()
         self.addresses: dict[int, Address] = {}
         self.nodes: dict[int, Node] = {}
-        #: The pauses are short, because tests wait for them.
+        #: Retry delays are short, because tests wait for them.
         self.limits = TransportLimits(backoff_min_ms=5, backoff_max_ms=40, log_interval_ms=0)
 
     async def listen(

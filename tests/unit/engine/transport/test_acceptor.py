@@ -71,7 +71,7 @@ def test_wrong_clients_are_told_why_and_logged(
 
 @pytest.mark.parametrize("end", ["close_notify", "shutdown", "garbage"])
 def test_a_half_closed_connection_still_gets_replies(loop: str, tmp_path: Path, end: str) -> None:
-    """The data come in one piece with the end of the handshake. Forged bytes close the connection at once."""
+    """The data arrives together with the end of the handshake. Forged bytes close the connection."""
     ca = Authority(tmp_path)
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Reading certificates and keys, and the reasons why they are refused."""
+"""Reading certificates and keys, and the reasons why they are rejected."""
 
 from __future__ import annotations
 

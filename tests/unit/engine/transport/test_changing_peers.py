@@ -122,7 +122,7 @@ def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_any_net:
 
 
 def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_any_net: WithNet) -> None:
-    """A follower may hear of a new member from the member itself, before it has the log entry."""
+    """A new member may connect to a follower that does not have the membership entry yet."""
 
     async def body(net: Net) -> None:
         first = await net.listen(1, check_peer=welcome_all)
@@ -151,7 +151,7 @@ def test_an_address_that_is_known_is_no_news(with_any_net: WithNet) -> None:
 
 
 def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
-    """`on_peer_address` may call `set_peers`, to add the dialer or to refuse it."""
+    """`on_peer_address` may call `set_peers`, to add the dialer or to reject it."""
 
     async def body(net: Net) -> None:
         first = await net.listen(1, check_peer=welcome_all)

@@ -1,4 +1,4 @@
-"""Encoding and decoding of frames, for any split of the stream and for damaged ones."""
+"""Frame encoding and decoding, for arbitrarily split and corrupt streams."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_frame_is_its_header_and_its_body() -> None:
 def test_frames_come_out_however_the_stream_is_cut(
     bodies: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
-    """TCP does not preserve message borders."""
+    """TCP does not preserve message boundaries."""
     stream = PREAMBLE + b"".join(encode_frame(kind, body) for kind, body in bodies)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=10)))
     reader = new_reader()
@@ -66,7 +66,7 @@ def test_frames_come_out_however_the_stream_is_cut(
 
 
 def test_frames_come_out_byte_by_byte() -> None:
-    """The smallest possible pieces."""
+    """The smallest possible chunks."""
     reader = new_reader()
     stream = PREAMBLE + encode_frame(HELLO, b"x" * 20) + encode_frame(MESSAGE, b"")
     found = [frame for byte in stream for frame in read(reader, bytes([byte]))]
@@ -85,7 +85,7 @@ def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
 
 
 def test_pieces_are_put_together() -> None:
-    """The diagram in `frames`: all but the last piece have the MORE bit."""
+    """The diagram in `frames`: all but the last chunk have the MORE bit."""
     reader = reader_after_preamble()
     assert read(reader, encode_frame(MESSAGE | MORE, b"one ")) == []
     assert read(reader, encode_frame(MESSAGE | MORE, b"two ")) == []
@@ -104,7 +104,7 @@ def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
 
 
 def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
-    """`frame_bytes_max` counts all pieces."""
+    """`frame_bytes_max` counts all chunks."""
     reader = reader_after_preamble(frame_bytes_max=10)
     read(reader, encode_frame(MESSAGE | MORE, b"x" * 6))
     assert read(reader, encode_frame(MESSAGE, b"y" * 4)) == [(MESSAGE, b"xxxxxxyyyy")]
@@ -121,7 +121,7 @@ def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
 
 
 def test_a_single_piece_above_the_frame_limit_is_refused() -> None:
-    """A peer that has not said who it is gets no room for large frames."""
+    """An unauthenticated peer must not be able to allocate large frames."""
     with pytest.raises(ProtocolError, match="maximum of 1000 bytes"):
         read(reader_after_preamble(), encode_frame(HELLO, bytes(1001)))
 
@@ -139,7 +139,7 @@ def test_each_flipped_bit_is_noticed(pos: int) -> None:
         frame = bytearray(encode_frame(MESSAGE, b"abc"))
         frame[pos] ^= 1 << bit
         with pytest.raises(ProtocolError):
-            # If the length has grown, the error is noticed after more data.
+            # If the length has grown, the error is detected after more data.
             assert read(reader_after_preamble(1 << 20), bytes(frame) + bytes(CHUNK_BYTES_MAX)) == []
 
 

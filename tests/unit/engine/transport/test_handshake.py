@@ -1,4 +1,4 @@
-"""The handshake: its encoding, its proofs, and the reasons for refusals."""
+"""The handshake: its encoding, its proofs, and the reasons for rejections."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ def test_two_nodes_with_a_common_secret_believe_each_other(
 def test_nodes_without_a_common_secret_do_not_believe_each_other(
     dialer: tuple[bytes, ...], listener: tuple[bytes, ...]
 ) -> None:
-    """The listener refuses the dialer, which ignores the content of the refusal."""
+    """The listener rejects the dialer, which ignores the content of the rejection."""
     dialing, listening = sides(dialer, listener)
     assert listening.read(HELLO, body_of(dialing.write(HELLO, b"hello"))) is None
     assert dialing.read(REFUSAL, body_of(listening.write(REFUSAL, b"removed"))) is None

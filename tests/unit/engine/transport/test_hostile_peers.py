@@ -85,7 +85,7 @@ class Stranger:
             for frame in frames.feed(data):
                 if frame.kind != CHALLENGE:
                     return frame.kind, bytes(frame.body)
-        raise AssertionError("closed without a word")
+        raise AssertionError("closed without a frame")
 
 
 def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None]], **limits: int) -> None:
@@ -229,7 +229,7 @@ def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.Log
 
 
 def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
-    """With a flipped bit in its length, the following heartbeats would be taken for its body for minutes."""
+    """With a flipped bit in its length, later heartbeats would be read as its body for minutes."""
 
     async def body(_net: Net, node: Node) -> None:
         broken = await (await Stranger.connect(node)).say(GOOD_HELLO)
@@ -246,7 +246,7 @@ def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest
 
 
 def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet) -> None:
-    """The time limit counts from the first byte of a frame."""
+    """The timeout counts from the first byte of a frame."""
 
     async def body(_net: Net, node: Node) -> None:
         known = await (await Stranger.welcomed(node)).say(GOOD_FRAME)
@@ -261,13 +261,11 @@ def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet)
 
 
 def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
-    """The time limit is only for the handshake."""
+    """The timeout is only for the handshake."""
 
     async def body(_net: Net, node: Node) -> None:
         known = await Stranger.welcomed(node)
-        await (
-            await Stranger.connect(node)
-        ).receive_until_closed()  # its time limit is longer, and has passed
+        await (await Stranger.connect(node)).receive_until_closed()  # its timeout is longer, and has passed
         await known.say(GOOD_FRAME)
         await eventually(lambda: node.received)
         known.writer.close()
@@ -276,7 +274,7 @@ def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
 
 
 def test_the_oldest_of_too_many_strangers_is_closed(with_net: WithNet) -> None:
-    """Peers identify themselves at once, so they get in although there are many silent connections."""
+    """Peers authenticate immediately, so they can connect despite many idle connections."""
 
     async def body(_net: Net, node: Node) -> None:
         crowd = [await Stranger.connect(node) for _ in range(4)]
@@ -383,16 +381,14 @@ def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> N
 
 
 def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
-    """A node of an unformed cluster has no cluster id for a HELLO."""
+    """Before bootstrap, a node has no cluster id for a HELLO."""
 
     async def body(net: Net) -> None:
         for node_id in (1, 2):
             await net.listen(node_id)
         first, second = net.start(1), net.start(2)
         second.transport.register_handler(BOOTSTRAP, lambda request: request + b" yes")
-        assert (
-            await first.transport.request_from(first.peers[2], b"are you formed?") == b"are you formed? yes"
-        )
+        assert await first.transport.request_from(first.peers[2], b"are you ready?") == b"are you ready? yes"
 
     with_net(body)
 
@@ -412,7 +408,7 @@ def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet
 
 
 def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
-    """Replies to many questions would fill the memory of the node if the sender does not read them."""
+    """Replies to many requests would fill the memory of the node if the sender does not read them."""
     asked = 0
 
     async def body(_net: Net, node: Node) -> None:

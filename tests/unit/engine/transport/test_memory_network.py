@@ -1,4 +1,4 @@
-"""The faults of the network in memory, on a loop with virtual time."""
+"""Fault injection in the in-memory network, on a loop with virtual time."""
 
 from __future__ import annotations
 

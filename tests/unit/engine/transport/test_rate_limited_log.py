@@ -40,7 +40,7 @@ def test_lines_of_other_keys_are_written(
 
 
 def test_what_is_remembered_is_bounded(limited_log: RateLimitedLog, caplog: pytest.LogCaptureFixture) -> None:
-    """The oldest key is forgotten, so its next line is written."""
+    """The oldest key is evicted, so its next line is written."""
     limited_log.warn("first", "again")
     for count in range(256):
         limited_log.warn(f"key {count}", "filler")

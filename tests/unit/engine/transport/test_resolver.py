@@ -1,4 +1,4 @@
-"""The memory of the resolver. tests/robustness/chaos/inside_names.py has the tests with a name server."""
+"""The resolver cache. For tests with a name server, see tests/robustness/chaos/inside_names.py."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.transport.resolver import NAMES_MAX, Resolver
 
-#: glibc refuses this name without asking a name server.
+#: glibc rejects this name without asking a name server.
 _UNKNOWN = "no such host"
 
 
@@ -44,11 +44,11 @@ def test_new_address_comes_first_while_the_name_has_a_former_one(
 ) -> None:
     observer = Resolver()
     expected = first + asyncio.run(observer.resolve("localhost"))
-    told = Resolver()
+    adopter = Resolver()
     for ip in sources:
         outdated = observer.recent_moves()
         observer.suggest("localhost", ip)
-    told.adopt_moves(observer.recent_moves())
-    for resolver in (observer, told):
+    adopter.adopt_moves(observer.recent_moves())
+    for resolver in (observer, adopter):
         resolver.adopt_moves(outdated)
         assert asyncio.run(resolver.resolve("localhost")) == expected

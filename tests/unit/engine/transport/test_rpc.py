@@ -1,4 +1,4 @@
-"""Connections of programs that are no members."""
+"""RPC connections from non-members."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.engine.transport.loopback import HOST, Net, dialed, eventually
 
 
 class Talker(asyncio.Protocol):
-    """Speaks first, and records what happens."""
+    """A protocol that sends first, and records its events."""
 
     transport: asyncio.Transport
 

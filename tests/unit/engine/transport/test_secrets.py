@@ -46,7 +46,7 @@ async def next_frame(reader: asyncio.StreamReader, frames: FrameReader) -> tuple
     while data := await reader.read(1 << 14):
         for frame in frames.feed(data):
             return frame.kind, bytes(frame.body)
-    raise AssertionError("closed without a word")
+    raise AssertionError("closed without a frame")
 
 
 def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> None:
@@ -68,7 +68,7 @@ def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> 
 def test_nodes_without_a_common_secret_stay_apart(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture, second: tuple[bytes, ...]
 ) -> None:
-    """Both logs have the reason, but not the secrets. Questions are not answered."""
+    """Both logs have the reason, but not the secrets. Requests are not answered."""
 
     async def body(net: Net) -> None:
         one, two = await start_pair(net, (OLD,), second)
@@ -86,7 +86,7 @@ def test_nodes_without_a_common_secret_stay_apart(
 
 @pytest.mark.parametrize("old", [OLD, NO_SECRET])
 def test_a_secret_is_changed_in_two_rounds(with_any_net: WithNet, old: bytes) -> None:
-    """First `new, old` on each node in turn, then `new`. The nodes connect after every step."""
+    """First `new, old` on one node at a time, then `new`. The nodes connect after every step."""
 
     async def body(net: Net) -> None:
         one, two = await start_pair(net, (old,), (old,))
@@ -119,7 +119,7 @@ def test_links_whose_secret_is_gone_are_closed(with_any_net: WithNet) -> None:
 
 
 def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> None:
-    """It is also refused on another connection, whose listener has sent other random bytes."""
+    """It is also rejected on another connection, whose listener has sent other random bytes."""
 
     async def body(net: Net) -> None:
         node = await net.listen(1)

@@ -1,4 +1,4 @@
-"""The send queue: order, limits, shared writes and pieces."""
+"""The send queue: order, limits, shared writes and chunks."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_consecutive_messages_share_a_write() -> None:
 
 
 def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
-    """A large entry must not be copied at once."""
+    """A large entry must not be copied in one step."""
     send_queue = new_queue()
     large = bytes(range(256)) * 2
     for message in (b"before", large, b"after"):
@@ -85,7 +85,7 @@ def test_a_message_that_no_peer_would_take_is_dropped() -> None:
 
 @pytest.mark.parametrize("size", range(CHUNK - 1, CHUNK + 3))
 def test_a_message_around_the_chunk_size_survives(size: int) -> None:
-    """The limit between one frame and several pieces."""
+    """The limit between one frame and several chunks."""
     send_queue = new_queue()
     send_queue.add(b"m" * size)
     assert read_back(b"".join(take_all(send_queue))) == [b"m" * size]

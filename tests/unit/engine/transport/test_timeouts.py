@@ -1,4 +1,4 @@
-"""A timeout for a peer does not count this node's own long work."""
+"""Peer timeouts exclude the time in which the local event loop is blocked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS between nodes: switching it on and off, and attackers on the way."""
+"""TLS between nodes: enabling and disabling it, and man-in-the-middle attacks."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_stripped_tls_is_refused_and_logged(
 def test_a_certificate_of_another_ca_is_refused_despite_the_secret(
     with_net: WithNet, ca: Authority, tmp_path: Path, mode: str
 ) -> None:
-    """As listener and as dialer. It is no reason to use plain text."""
+    """Both as listener and as dialer, without falling back to plaintext."""
     other, both = Authority(tmp_path / "other"), tmp_path / "both.crt"
     both.write_text(Path(ca.path).read_text() + Path(other.path).read_text())
 

@@ -1,4 +1,4 @@
-"""What the records of one client can cost after the handshake. The records are made by hand."""
+"""Resource limits for a client's TLS records after the handshake, tested with handcrafted records."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Client:
         return hmac.digest(self._secret, info, "sha384")[:size]
 
     async def read(self, size: int) -> bytes:
-        """Return `size` bytes of plain text, or fewer if the connection ends."""
+        """Return `size` bytes of plaintext, or fewer if the connection ends."""
         plain = b""
         with contextlib.suppress(ConnectionResetError):
             while len(plain) < size and (data := await self.reader.read(1 << 16)):
@@ -183,7 +183,7 @@ def test_half_a_key_update_makes_no_write_raise(loop: str, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_tiny_records_are_read_in_turns(loop: str, tmp_path: Path, is_paused: bool) -> None:
-    """The turns do not undo the application's `pause_reading`."""
+    """The iterations do not undo the application's `pause_reading`."""
 
     async def body(client: Client) -> None:
         echo, pieces = await client.finish(), []

@@ -69,7 +69,7 @@ def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
 
 @pytest.mark.sampled
 def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
-    """That tells a slow link from one that is stuck."""
+    """This distinguishes a slow link from a stalled one."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
@@ -78,7 +78,7 @@ def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
         async with asyncio.timeout(60):
             while not second.messages:
                 sizes.add(second.transport.incomplete_bytes(1))
-                await asyncio.sleep(0)  # one turn of the event loop
+                await asyncio.sleep(0)  # one iteration of the event loop
         assert max(sizes) > 0
         assert second.transport.incomplete_bytes(1) == 0
 
@@ -122,7 +122,7 @@ def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: With
     async def body(net: Net) -> None:
         first, second = await net.pair()
         first.transport.send([large, heartbeat(1)])
-        assert first.transport.status(2).queued_bytes > 10 << 20  # pieces wait until the queue has space
+        assert first.transport.status(2).queued_bytes > 10 << 20  # chunks wait until the queue has space
         await eventually(lambda: len(second.messages) == 2)
         assert second.messages == [heartbeat(1), large]
 
@@ -282,7 +282,7 @@ def test_a_node_that_was_pointed_at_itself_says_so(with_any_net: WithNet) -> Non
 
 
 def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: WithNet) -> None:
-    """A peer may have formed the cluster a moment earlier."""
+    """A peer may have bootstrapped the cluster a moment earlier."""
 
     async def body(net: Net) -> None:
         for node_id in (1, 2):
@@ -367,7 +367,7 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
 
 
 @pytest.mark.parametrize(
-    ("outcome", "told"),
+    ("outcome", "expected"),
     [
         (b"answer", b"answer"),
         (ConnectionRefusedError(errno.ECONNREFUSED, "x"), "Connection refused"),
@@ -376,8 +376,8 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
         (ProtocolError("nonsense"), "nonsense"),
     ],
 )
-def test_every_question_ends(outcome: bytes | Exception, told: bytes | str) -> None:
-    """What is answered, or why nothing is."""
+def test_every_question_ends(outcome: bytes | Exception, expected: bytes | str) -> None:
+    """The result is a response or an error message."""
 
     class Port(Transport):
         def __init__(self) -> None:
@@ -394,4 +394,4 @@ def test_every_question_ends(outcome: bytes | Exception, told: bytes | str) -> N
         Port().send_request(("h", 1), 9, b"q", future.set_result)
         return await future
 
-    assert asyncio.run(ask()) == told
+    assert asyncio.run(ask()) == expected

@@ -42,7 +42,7 @@ def killed_log(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def copy(killed_log: Path, tmp_path: Path) -> Path:
-    """Return a copy to damage."""
+    """Return a copy that the test may corrupt."""
     return Path(shutil.copytree(killed_log, tmp_path / "log"))
 
 

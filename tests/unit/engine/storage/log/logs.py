@@ -1,4 +1,4 @@
-"""Writes, damages and models Raft logs for the tests of the log stores."""
+"""Writes, corrupts and models Raft logs for the log store tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dropping entries from the front of the Raft log: reads, refusals and disk use."""
+"""Dropping entries from the front of the Raft log: reads, rejections and disk use."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     ("corruption", "index"),
     [
         ("boundary gone", 1),
-        ("boundary damaged", None),
+        ("boundary corrupt", None),
         ("boundary short", None),
         ("first entry gone", 7),
         ("dropped entry back", 6),
@@ -122,13 +122,13 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
 def test_front_that_disagrees_with_the_boundary_is_refused(
     tmp_path: Path, corruption: str, index: int | None
 ) -> None:
-    """A node with a damaged log refuses to vote and says why."""
+    """A node with a corrupt log refuses to vote and says why."""
     compacted_log(tmp_path / "log", count=10, to_index=6)
     write_log(tmp_path / "other", [entry(at, term=1) for at in range(1, 8)])
     old_row, low_row = (row_of(tmp_path / "other", entry_key(at)) for at in (6, 7))
     changes: dict[str, dict[bytes, bytes | None]] = {
         "boundary gone": {BOUNDARY_KEY: None},
-        "boundary damaged": {BOUNDARY_KEY: bytes(20)},
+        "boundary corrupt": {BOUNDARY_KEY: bytes(20)},
         "boundary short": {BOUNDARY_KEY: b""},
         "first entry gone": {entry_key(7): None},
         "dropped entry back": {entry_key(6): old_row},
@@ -162,7 +162,7 @@ def test_space_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LogStore.reclaim frees space at once. Entries that are kept survive it, also after a restart."""
+    """LogStore.reclaim frees space immediately. Entries that are kept survive it, also after a restart."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
     log = store.log()
@@ -208,7 +208,7 @@ def test_space_is_given_back_only_where_there_is_room_for_the_work(
 def test_a_log_that_is_larger_than_the_free_space_can_shrink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Most of the retained entries are not rewritten, so they need no room."""
+    """Most of the retained entries are not rewritten, so they need no space."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", 64 << 10)
     monkeypatch.setattr(log_store, "_LEVEL_1_BYTES", 256 << 10)
     store = LogStore(tmp_path, create=True)

@@ -1,4 +1,4 @@
-"""Holds the logs in RocksDB, SQLite and memory to one contract, and tests what only some of them can do."""
+"""Contract tests for the RocksDB, SQLite and in-memory logs, and backend-specific tests."""
 
 from __future__ import annotations
 

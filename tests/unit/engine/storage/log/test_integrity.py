@@ -1,4 +1,4 @@
-"""Opening a log that was torn by a crash, or damaged afterwards."""
+"""Opening a log that was torn by a crash, or corrupted afterwards."""
 
 from __future__ import annotations
 
@@ -211,7 +211,7 @@ def test_missing_write_ahead_log_is_refused(copy: Path) -> None:
 
 
 def test_missing_log_is_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
-    """A node whose log/ was deleted has forgotten its votes. It must not start like a new one."""
+    """A node whose log/ was deleted has lost its votes, so it must not start as a new node."""
     with pytest.raises(StorageFailure, match="no database"):
         LogStore(tmp_path / "log", create=False)
     assert not (tmp_path / "log").exists()
@@ -219,7 +219,7 @@ def test_missing_log_is_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lost", ["CURRENT", "MANIFEST-*"])
 def test_missing_files_of_the_database_are_refused(copy: Path, lost: str) -> None:
-    """An incomplete log must not be taken for a new one."""
+    """An incomplete log must not be mistaken for a new one."""
     for file in copy.glob(lost):
         file.unlink()
     with pytest.raises(StorageFailure):
@@ -239,7 +239,7 @@ def test_directory_that_can_not_be_listed_is_no_damage(tmp_path: Path) -> None:
 
 
 def assert_refused(path: Path) -> None:
-    """Assert that both the start and the check report damage."""
+    """Assert that both startup and the offline check report corruption."""
     with pytest.raises(LogCorrupted, match="must not vote"):
         entries_of(path)
     assert check_log(path, Findings(), lambda *_: None) is None
@@ -256,14 +256,14 @@ def crash(store: LogStore, path: Path) -> Path:
 
 @pytest.mark.parametrize("kept_part", [0, 0.5, 0.998])
 def test_log_that_has_lost_its_synced_end_is_refused(copy: Path, kept_part: float) -> None:
-    """The write-ahead log alone looks as it does after a loss of power."""
+    """The write-ahead log alone looks as it does after a power loss."""
     os.truncate(wal_of(copy), int(wal_of(copy).stat().st_size * kept_part))
     assert_refused(copy)
 
 
 @pytest.mark.parametrize("change", ["vote", "conflict", "snapshot"])
 def test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost(tmp_path: Path, change: str) -> None:
-    """The last index would miss the vote, and take the two shorter logs for damaged."""
+    """A check of the last index would miss the vote, and report the two shorter logs as corrupt."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
         group = store.log()
@@ -331,7 +331,7 @@ def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: st
         store.log().append(None, expected(1010)[1000:])
         crashed = crash(store, path)
     for name in sorted(os.listdir(crashed)):
-        corrupt = Path(shutil.copytree(crashed, tmp_path / f"damaged-{name}"))
+        corrupt = Path(shutil.copytree(crashed, tmp_path / f"corrupt-{name}"))
         corrupt_file(corrupt / name, kind, random.Random(1))
         if name.endswith((".log", ".sst")) or name.startswith(("CURRENT", "MANIFEST", "SYNCED")):
             with pytest.raises(LogCorrupted):
@@ -386,7 +386,7 @@ def test_a_tail_that_vanishes_after_the_check_is_missed(copy: Path, monkeypatch:
 
 
 def test_mark_names_only_writes_that_a_sync_has_covered(tmp_path: Path) -> None:
-    """Otherwise a loss of power would look like damage. The mark also restores a deleted file."""
+    """Otherwise a power loss would look like corruption. The mark also restores a deleted file."""
     with closing(LogStore(tmp_path, create=True)) as store:
         store.log().append(HARD_STATE, [])
         store.sync()

@@ -1,4 +1,4 @@
-"""Recovery never takes a value that a client has stored for a record of the write-ahead log."""
+"""Recovery never mistakes a client's value for a write-ahead log record."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REAL = b"r" * 500
 def write_and_crash(path: Path, old_value: bytes, values: list[bytes]) -> list[bytes]:
     """Write `old_value` to three files, and `values` to a fourth. Leave a crashed log at `path`.
 
-    Return the contents of the newest file after each entry.
+    Return the contents of the latest file after each entry.
     """
     running = path.with_suffix(".running")
     contents = []
@@ -33,7 +33,7 @@ def write_and_crash(path: Path, old_value: bytes, values: list[bytes]) -> list[b
 
 
 def last_value_after_forgery(directory: Path) -> bytes:
-    """Learn a record and its position from a rehearsal, and store it there as a part of a value."""
+    """Find a record and its offset in a dry run, then store it at that offset inside a value."""
     oldest, *_, before, after = write_and_crash(directory / "rehearsal", PLAIN, [REAL, b"forged"])
     pos = next(pos for pos in range(len(after)) if before[pos : pos + 1] != after[pos : pos + 1])
     value = (PLAIN[: pos - oldest.index(PLAIN)] + after[pos : pos + 300]).ljust(len(PLAIN), b"v")

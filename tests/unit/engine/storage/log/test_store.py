@@ -1,4 +1,4 @@
-"""Compares the Raft log on disk with a list, and tests its refusals."""
+"""Compares the Raft log on disk with a list, and tests its rejections."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_conflict_cuts_short_and_long_suffixes(tmp_path: Path, count: int) -> No
     ],
 )
 def test_entries_that_do_not_fit_are_a_bug(tmp_path: Path, entries: list[Entry], text: str) -> None:
-    """Invariant: no gaps, and terms never decrease. A refusal does not change the log."""
+    """Invariant: no gaps, and terms never decrease. A rejection does not change the log."""
     path = tmp_path / "log"
     write_log(path, [entry(index) for index in range(1, 6)])
     store = LogStore(path, create=False)
@@ -102,11 +102,11 @@ def test_entries_that_do_not_fit_are_a_bug(tmp_path: Path, entries: list[Entry],
     store.close()
 
 
-# -- damage that RocksDB can't see ---------------------------------------------------------------------
+# -- corruption that RocksDB can't see -----------------------------------------------------------------
 
 
 def corrupt_rows(path: Path) -> dict[str, tuple[dict[bytes, bytes | None], int | None]]:
-    """Return kinds of damaged rows, with the index that the error must name."""
+    """Return kinds of corrupt rows, with the index that the error must name."""
     row = row_of(path, entry_key(5))
     other = row_of(path, entry_key(6))
     return {
@@ -138,7 +138,7 @@ NAMES = (
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
-    """A node with a damaged log refuses to vote and says why."""
+    """A node with a corrupt log refuses to vote and says why."""
     path = tmp_path / "log"
     write_log(path, [entry(index) for index in range(1, 11)])
     changes, index = corrupt_rows(path)[name]
@@ -174,8 +174,8 @@ def long_log(path: Path, corruption: dict[bytes, bytes | None]) -> LogStore:
 
 @pytest.mark.slow
 def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Path) -> None:
-    """A log of any length opens quickly. Damage far from the end is found when it is read."""
-    store = long_log(tmp_path / "log", {entry_key(1234): b"damaged"})
+    """A log of any length opens quickly. Corruption far from the end is found when it is read."""
+    store = long_log(tmp_path / "log", {entry_key(1234): b"corrupt"})
     group = store.log()
     assert group.last_index == 2 * VERIFIED_ENTRIES_MAX
     assert [group.term_at(index) for index in (1, 3999, 4000, 7999, 8000, 20000)] == [1, 1, 2, 2, 3, 6]

@@ -50,7 +50,7 @@ class RowStoreContract:
         assert store.get(bytes((1, 3))) == b"new"
 
     def test_scan_is_ordered_by_bytes_and_half_open(self, store: RowStore) -> None:
-        """Contract: [first, end), unsigned bytes, a prefix before what it begins."""
+        """Contract: [first, end), compared as unsigned bytes. A prefix sorts before its extensions."""
         keys = [b"\x01", b"\x01\x00", b"\x01\x7f", b"\x01\x80", b"\x01\xff", b"\x01\xff\xff", b"\x02"]
         store.write(dict.fromkeys(reversed(keys), b"v"), [], APPLIED)
         assert [key for key, _ in rows_of(store)] == keys

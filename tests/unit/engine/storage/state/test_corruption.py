@@ -1,4 +1,4 @@
-"""Damage in the files of a state is found and remembered, and sound files raise no alarm."""
+"""Corruption in state files is detected and recorded, and intact files cause no false alarms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Receiving a snapshot: what is kept after a restart, linked to existing files, and requested again."""
+"""Receiving a snapshot: resuming after a restart, linking existing files, and refetching corrupt ones."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_files_come_in_turns_and_each_in_order(
 
 
 def test_a_damaged_file_is_dropped_and_asked_for_again(tmp_path: Path, snapshot: Snapshot) -> None:
-    """The digest detects damage in transit, or on the disk while the node was down."""
+    """The digest detects corruption in transit, or on the disk while the node was down."""
     manifest = snapshot.manifest
     name = table_of(manifest)
     incoming = IncomingSnapshot(tmp_path, manifest)
@@ -218,7 +218,7 @@ def test_what_came_of_another_snapshot_is_used_and_removed(tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_a_snapshot_that_the_disk_has_no_room_for_is_refused(tmp_path: Path, snapshot: Snapshot) -> None:
-    """It is refused before anything is sent.
+    """It is rejected before anything is sent.
 
     A full disk would stop the node, because it could not write its log.
     """
@@ -303,16 +303,16 @@ def test_what_is_finished_outlives_a_loss_of_power(tmp_path: Path, snapshot: Sna
     ]
 
 
-#: Receives the snapshot of a manifest's directory in small pieces, and dies at a given call.
+#: Receives the snapshot of a manifest's directory in small chunks, and dies at a given call.
 RECEIVER = """
 import os, sys
 from pathlib import Path
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.snapshots import Snapshot
-folder, source, manifest, last = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], int(sys.argv[4])
+directory, source, manifest, last = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], int(sys.argv[4])
 snapshot = Snapshot(source, Manifest.decode(bytes.fromhex(manifest)))
-incoming = IncomingSnapshot(folder, snapshot.manifest)
+incoming = IncomingSnapshot(directory, snapshot.manifest)
 for _ in range(last):
     part = incoming.missing()[-1]
     length = min(part.length, 1000)

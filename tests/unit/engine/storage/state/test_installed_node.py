@@ -1,4 +1,4 @@
-"""A real node continues after an interrupted install of a snapshot."""
+"""A real node recovers from an interrupted snapshot install."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def install_and_crash(node: NodeProcess, snapshot: Snapshot) -> None:
 
 @pytest.mark.slow
 def test_a_node_goes_on_from_an_install_that_a_crash_cut_off(tmp_path: Path) -> None:
-    """It has none of the entries of the snapshot, answers with all of its data, and follows."""
+    """Its log has none of the snapshot's entries, yet it serves all the data and resumes replication."""
     with Cluster(tmp_path) as cluster:
         cluster.start_and_wait()
         follower = cluster.followers()[0]

@@ -1,4 +1,4 @@
-"""Encoding of manifests, and refusal of invalid ones."""
+"""Encoding of manifests, and rejection of invalid ones."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def with_checksum(body: bytes) -> bytes:
 
 @given(data=st.data())
 def test_any_damage_is_refused(data: st.DataObject) -> None:
-    """For any damage, also with a correct checksum, the result is a manifest or ProtocolError."""
+    """For any corruption, also with a correct checksum, the result is a manifest or ProtocolError."""
     content = bytearray(MANIFEST.encode())
     position = data.draw(st.integers(0, len(content) - 1))
     match data.draw(st.sampled_from(["flip", "cut", "add"])):

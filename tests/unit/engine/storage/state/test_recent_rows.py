@@ -1,4 +1,4 @@
-"""The long rows that a store keeps in memory equal those in its database. Splices rely on that."""
+"""Cached large rows always match the database, which deltas rely on."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE = bytes(1000)
 
 @pytest.mark.parametrize("how", ["puts", "range", "failed write", "snapshot"])
 def test_no_change_leaves_a_stale_row(tmp_path: Path, how: str) -> None:
-    """Change long rows, and compare `get` with a scan, which always reads the database."""
+    """Change large rows, and compare `get` with a scan, which always reads the database."""
     with closing(KvStore(tmp_path / "state", create=True)) as store:
         store.write(dict.fromkeys(KEYS, PAGE), [], AppliedState(1, 1))
         assert store.get(KEYS[0]) is PAGE
@@ -28,7 +28,7 @@ def test_no_change_leaves_a_stale_row(tmp_path: Path, how: str) -> None:
         elif how == "range":
             store.write({KEYS[2]: b"x" * 1000}, [(KEYS[1], KEYS[5])], AppliedState(2, 1))
         elif how == "failed write":
-            store._write_options.sync = True  # RocksDB refuses that without a write-ahead log
+            store._write_options.sync = True  # RocksDB rejects that without a write-ahead log
             with pytest.raises(StorageFailure):
                 store.write({KEYS[0]: b"x" * 1000}, [], AppliedState(2, 1))
         else:

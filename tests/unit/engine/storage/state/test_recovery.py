@@ -1,4 +1,4 @@
-"""Comparison of the log with the state at the start: interrupted installs and damage."""
+"""Comparison of the log with the state at startup: interrupted installs and corruption."""
 
 from __future__ import annotations
 

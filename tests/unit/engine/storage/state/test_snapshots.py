@@ -1,4 +1,4 @@
-"""Snapshots of the own state: their content, and that they never change."""
+"""Snapshots of the local state: content and immutability."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_a_file_that_shrinks_or_goes_is_a_storage_failure(tmp_path: Path) -> Non
 
 
 def test_snapshot_that_fails_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node goes on after a failed backup. Links to old tables would keep their space in use."""
+    """The node continues after a failed backup. Links to old tables would keep their space in use."""
     store = KvStore(tmp_path / "state", create=True)
     fill(store, 1)
 

@@ -1,4 +1,4 @@
-"""The state on disk, and behaviour of rocksdict that the store has to avoid."""
+"""The on-disk state store, and the rocksdict pitfalls that it must avoid."""
 
 from __future__ import annotations
 
@@ -247,7 +247,7 @@ def test_replaced_database_is_closed_only_after_its_loads(store: KvStore, tmp_pa
         load.result()
 
 
-# -- refused writes ------------------------------------------------------------------------------------
+# -- rejected writes -----------------------------------------------------------------------------------
 
 
 def stop_writes(database: Rdict) -> None:
@@ -293,7 +293,7 @@ def test_refused_write_of_rocksdict_has_consumed_its_batch(path: Path) -> None:
 
 
 def test_refused_write_changes_nothing_and_may_be_made_again(path: Path) -> None:
-    """A refused write loses nothing, and is stored once in the end."""
+    """A rejected write loses nothing, and is stored once in the end."""
     store = KvStore(path, create=True)
     stall(store)
     assert store.is_write_stopped()
@@ -318,7 +318,7 @@ def test_refused_write_changes_nothing_and_may_be_made_again(path: Path) -> None
 
 
 def test_refused_write_is_not_counted_as_durable(path: Path) -> None:
-    """Invariant of durable_index: a flush after the refusal has flushed all earlier writes."""
+    """Invariant of durable_index: a flush after the rejection has flushed all earlier writes."""
     store = KvStore(path, create=True)
     stall(store)
     with pytest.raises(WriteStalled):
@@ -487,7 +487,7 @@ def test_crash_throws_the_state_back_to_its_flush(path: Path, flushed: int) -> N
 
 
 def test_missing_state_is_not_replaced_by_an_empty_one(path: Path) -> None:
-    """The log of a formed node may not contain all entries since the beginning."""
+    """The log of a bootstrapped node may not contain all entries since the beginning."""
     with pytest.raises(StorageFailure, match="opening the state failed: no database"):
         KvStore(path, create=False)
     assert [file.name for file in path.iterdir()] == ["SUSPECT"]
