@@ -115,7 +115,7 @@ MUTANTS = (
     Mutant(
         "clones_compare_the_digest_of_an_original",
         edited(CorruptionCheck._lead, "self._links.is_connected(each)", "True"),
-        killed_by="unit/engine/health/test_corruption_check.py::test_a_node_that_refuses_the_leader_is_not_compared",
+        killed_by="unit/engine/health/test_corruption_check.py::test_a_node_that_rejects_the_leader_is_not_compared",
         failure="AssertionError|StateCorrupted",
     ),
     Mutant(

@@ -126,7 +126,7 @@ MUTANTS = (
     Mutant(
         "mismatch_outlives_the_resync",
         edited(CorruptionCheck._is_suspect, "== self._snapshot_index", ">= 0"),
-        killed_by=f"{_UNIT}::test_a_resynced_node_ignores_the_verdict_in_its_snapshot",
+        killed_by=f"{_UNIT}::test_a_resynced_node_ignores_the_check_result_in_its_snapshot",
         failure="StateCorrupted",
     ),
     Mutant(

@@ -43,7 +43,7 @@ MUTANTS = (
             "confirmed = []",
             "confirmed = []; fault is Priority.STALLED_DISK and core.step_down(now_ns)",
         ),
-        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-working-5000]",
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_causes_no_leader_change[stalled_disk-working-5000]",
     ),
     Mutant(
         "starved_leader_transfers_regardless",
@@ -52,27 +52,27 @@ MUTANTS = (
             "peer.priority > fault",
             "(peer.priority > fault or fault is Priority.STARVED)",
         ),
-        killed_by=f"{_LEADERSHIP}::test_a_starved_leader_yields_only_to_a_follower_that_is_not[all]",
+        killed_by=f"{_LEADERSHIP}::test_a_starved_leader_yields_only_to_a_healthy_follower[all]",
     ),
     Mutant(
         "idle_follower_counts_as_syncing",
         edited(Leadership._observe, "peer.match_index <= evidence.last_index", "False"),
-        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-idle-5000]",
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_causes_no_leader_change[stalled_disk-idle-5000]",
     ),
     Mutant(
         "one_observation_is_enough",
         edited(Leadership._observe, ">= needed_ns", ">= 0"),
-        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-idle-2100]",
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_causes_no_leader_change[stalled_disk-idle-2100]",
     ),
     Mutant(
         "idle_follower_does_not_probe_its_cpu",
         edited(StarvationDetector.on_tick, "group.clock.spin(_PROBE_NS)", "pass"),
-        killed_by=f"{_LEADERSHIP}::test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader",
+        killed_by=f"{_LEADERSHIP}::test_a_cpu_quota_that_idle_followers_do_not_reach_causes_no_leader_change",
     ),
     Mutant(
         "follower_notices_a_full_disk_late",
         edited(DiskSpaceMonitor.on_tick, "report.leader_priority < self._report.leader_priority", "False"),
-        killed_by=f"{_LEADERSHIP}::test_a_full_disk_that_the_leader_notices_first_changes_no_leader",
+        killed_by=f"{_LEADERSHIP}::test_a_full_disk_that_the_leader_notices_first_causes_no_leader_change",
     ),
     Mutant(
         "successor_needs_no_quorum",
@@ -92,17 +92,17 @@ MUTANTS = (
     Mutant(
         "late_replies_count_as_skew",
         edited(LogClock.skew_ms, "(reply.term, reply.round) <= after_round", "False"),
-        killed_by=f"{_PROGRESS}::test_late_replies_are_no_clock_skew",
+        killed_by=f"{_PROGRESS}::test_late_replies_are_not_clock_skew",
     ),
     Mutant(
         "disk_latency_is_not_compared_with_the_majority",
         returning(SlowDiskDetector, "_majority_sync_ms", 0),
-        killed_by=f"{_PROGRESS}::test_equally_slow_disks_change_no_leader",
+        killed_by=f"{_PROGRESS}::test_equally_slow_disks_cause_no_leader_change",
     ),
     Mutant(
         "arriving_bytes_are_no_progress",
         returning(Links, "incomplete_bytes", 0),
-        killed_by=f"{_PROGRESS}::test_a_large_entry_that_is_still_arriving_changes_no_leader[1]",
+        killed_by=f"{_PROGRESS}::test_a_large_entry_that_is_still_arriving_causes_no_leader_change[1]",
     ),
     Mutant(
         "stalled_leader_never_steps_down",
@@ -145,13 +145,13 @@ MUTANTS = (
     Mutant(
         "only_the_previous_entry_is_compared",
         _compare_only_the_previous_entry,
-        killed_by=f"{_LOST_STATE}::test_two_leaders_of_one_term_are_noticed",
+        killed_by=f"{_LOST_STATE}::test_two_leaders_of_one_term_are_detected",
         failure="AssertionError: the only copy",
     ),
     Mutant(
         "checksums_are_not_sent",
         returning(lost_state, "checksum_at", 0),
-        killed_by=f"{_LOST_STATE}::test_two_leaders_of_one_term_are_noticed_in_a_later_term",
+        killed_by=f"{_LOST_STATE}::test_two_leaders_of_one_term_are_detected_in_a_later_term",
         failure="AssertionError: the only copy",
     ),
 )

@@ -63,7 +63,7 @@ MUTANTS = (
     Mutant(
         "log_is_not_checked_after_opening",
         returning(store, "read_synced_count", 0),
-        killed_by="unit/engine/storage/log/test_integrity.py::test_a_tail_that_vanishes_after_the_check_is_missed",
+        killed_by="unit/engine/storage/log/test_integrity.py::test_a_tail_that_vanishes_after_the_check_is_detected",
     ),
     Mutant(
         "sqlite_truncation_is_not_synced",

@@ -133,7 +133,7 @@ MUTANTS = [
         Mutant(
             "synced_log_length_is_not_recorded",
             returning(LogWrites, "mark_synced", None),
-            killed_by="unit/engine/storage/log/test_integrity.py::test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost",
+            killed_by="unit/engine/storage/log/test_integrity.py::test_write_that_does_not_lengthen_the_log_is_reported_only_if_lost",
         ),
         corruption=(
             "robustness/corruption/test_corruption.py::test_truncated_log_does_not_elect_a_stale_leader",
@@ -144,7 +144,7 @@ MUTANTS = [
         Mutant(
             "tables_are_not_verified",
             edited(verify_table, "Rdict.repair(view, options)", "return"),
-            killed_by="unit/backup/archive/test_archive.py::test_damaged_table_of_a_node_is_not_stored",
+            killed_by="unit/backup/archive/test_archive.py::test_corrupt_table_of_a_node_is_not_stored",
         ),
         corruption=(
             "robustness/corruption/test_corruption.py::test_corrupt_table_reaches_no_snapshot_or_backup",
@@ -176,7 +176,7 @@ MUTANTS = [
         Mutant(
             "restore_ignores_gaps",
             replaced(RecoveryWindow, "has", lambda window, target: target.distance_to(window.first) <= 0),
-            killed_by="unit/backup/archive/test_archive.py::test_refusal_names_the_nearest_restore_points",
+            killed_by="unit/backup/archive/test_archive.py::test_rejection_names_the_nearest_restore_points",
         ),
         archive=(f"{_RESTORES}[gap]", _WRONG_STATE),
     ),

@@ -57,7 +57,7 @@ MUTANTS = [
     Mutant(
         "backup_accepts_a_snapshot_of_another_cluster",
         edited(Download.begin, "found_id != state.cluster_id.encode()", "False"),
-        killed_by="unit/backup/test_source.py::test_a_snapshot_of_another_cluster_is_refused",
+        killed_by="unit/backup/test_source.py::test_a_snapshot_of_another_cluster_is_rejected",
     ),
     Mutant(
         "files_are_readable_by_other_users",

@@ -35,7 +35,7 @@ MUTANTS = [
         edited(LogStore.__init__, "sys.maxsize", "_VERIFIED_TABLE_BYTES"),
         killed_by=(
             "unit/engine/storage/log/test_integrity.py::"
-            "test_old_tables_are_read_at_a_start_only_after_a_failed_read"
+            "test_old_tables_are_read_at_startup_only_after_a_failed_read"
         ),
     ),
     # The node bootstraps a cluster as if it had the backup's data.
@@ -116,14 +116,14 @@ MUTANTS = [
     Mutant(
         "file_is_synced_before_its_buffer_is_flushed",
         edited(files.replace_file, "file.flush()", "pass"),
-        killed_by="unit/engine/storage/test_files.py::test_what_replaces_a_secret_is_never_open_to_others",
+        killed_by="unit/engine/storage/test_files.py::test_the_replacement_of_a_private_file_is_never_readable_by_others",
     ),
     Mutant(
         "stalled_fsync_is_not_detected",
         edited(Engine.__init__, "disk_stalls.monitored(disks.log_store.sync)", "disks.log_store.sync"),
         killed_by=(
             "unit/engine/health/test_monitor.py::"
-            "test_a_leader_whose_disk_hangs_gives_leadership_away_without_an_fsync"
+            "test_a_leader_whose_disk_hangs_transfers_leadership_without_an_fsync"
         ),
     ),
     Mutant(

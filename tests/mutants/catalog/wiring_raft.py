@@ -63,6 +63,6 @@ MUTANTS = [
     Mutant(
         "entry_with_the_same_id_and_another_payload_is_accepted",
         edited(lost_state.check_entries, "_payload_at(log, entry.index) != entry.payload", "False"),
-        killed_by="unit/engine/health/test_lost_state.py::test_two_leaders_of_one_term_are_noticed",
+        killed_by="unit/engine/health/test_lost_state.py::test_two_leaders_of_one_term_are_detected",
     ),
 ]

@@ -64,7 +64,7 @@ class FakeMember:
         self.rows = [row(1, "leader", port=port, state="self")]
         #: Replies to commands other than MEMBERS, in order.
         self.replies: list[Reply] = []
-        self.told: list[str] = []
+        self.requests: list[str] = []
         #: Called before each RAFT MEMBERS.
         self.on_look: Callable[[], object] = lambda: None
 
@@ -80,7 +80,7 @@ class FakeMember:
         if line == "RAFT MEMBERS":
             self.on_look()
             return reply_of(self.rows)
-        self.told.append(line)
+        self.requests.append(line)
         return self.replies.pop(0)
 
 
@@ -135,7 +135,7 @@ def test_a_joining_node_is_watched_until_it_votes() -> None:
             return await add(cluster, Address("h", 7004), 17004, is_learner=False)
 
     assert asyncio.run(work()).id == 4
-    assert member.told == ["RAFT ADD h 7004 PEERPORT 17004"] * 2
+    assert member.requests == ["RAFT ADD h 7004 PEERPORT 17004"] * 2
     assert next(looks, None) is None
 
 
@@ -152,10 +152,10 @@ def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
             return await add(cluster, Address("h", 1), 2, is_learner=True)
 
     assert asyncio.run(work()).lag == 0
-    assert member.told == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
+    assert member.requests == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
 
 
-def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
+def test_an_add_with_unknown_outcome_is_resolved_from_the_member_list() -> None:
     """The new member with that port must be the added node."""
     member = FakeMember(free_port_run(1))
     member.replies = [UNKNOWN]
@@ -169,7 +169,7 @@ def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
     assert asyncio.run(work()).id == 4
 
 
-def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
+def test_a_replacement_completes_when_the_old_member_is_removed() -> None:
     """RAFT REPLACE: both change when the joint membership is left."""
     member = FakeMember(free_port_run(1))
     member.rows += [row(3, state="unreachable")]
@@ -183,7 +183,7 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
             return await add(cluster, Address("h", 1), 2, replaced_id=3)
 
     assert asyncio.run(work()).id == 4
-    assert member.told == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
+    assert member.requests == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
     assert next(states, None) is None
 
 
@@ -196,7 +196,7 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
         ([Error("CLUSTERDOWN no leader"), b"OK"], True),
     ],
 )
-def test_a_removal_may_be_said_again(replies: list[Reply], was_member: bool) -> None:
+def test_a_removal_is_idempotent(replies: list[Reply], was_member: bool) -> None:
     """Ids are never reused, so no other node can be affected."""
     member = FakeMember(free_port_run(1))
     member.replies = replies.copy()
@@ -206,10 +206,10 @@ def test_a_removal_may_be_said_again(replies: list[Reply], was_member: bool) -> 
             return await remove(cluster, 3)
 
     assert asyncio.run(work()) is was_member
-    assert member.told == ["RAFT REMOVE 3"] * len(replies)
+    assert member.requests == ["RAFT REMOVE 3"] * len(replies)
 
 
-def test_what_is_refused_fails_with_the_nodes_reason() -> None:
+def test_a_rejected_command_fails_with_the_nodes_reason() -> None:
     """The error prefix is stripped, because only client libraries need it."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("ERR node 1 is the last voter")]
@@ -222,7 +222,7 @@ def test_what_is_refused_fails_with_the_nodes_reason() -> None:
         asyncio.run(work())
 
 
-def test_too_late_is_said_with_what_it_waited_for() -> None:
+def test_a_timeout_error_names_the_awaited_condition() -> None:
     """--timeout."""
     member = FakeMember(free_port_run(1))
     member.rows = [row(1, port=member.port, state="self")]
@@ -235,7 +235,7 @@ def test_too_late_is_said_with_what_it_waited_for() -> None:
         asyncio.run(work())
 
 
-def test_a_node_that_knows_no_leader_is_passed_over() -> None:
+def test_a_node_without_a_known_leader_is_skipped() -> None:
     """It may be partitioned from the others, or removed."""
     isolated, leader = two_members()
     isolated.rows[1] = row(2, port=leader.port, state="unreachable")
@@ -276,7 +276,7 @@ def test_a_revoked_login_is_not_retried(code: str, error: type[Exception]) -> No
         asyncio.run(work())
 
 
-def test_a_cluster_that_has_answered_is_awaited_while_all_nodes_are_down() -> None:
+def test_a_previously_reachable_cluster_is_retried_while_all_nodes_are_down() -> None:
     member = FakeMember(free_port_run(1))
     reporter = RecordingReporter()
 
@@ -305,10 +305,10 @@ def test_a_change_follows_the_leader() -> None:
             return await remove(cluster, 3)
 
     assert asyncio.run(work())
-    assert (old.told, new.told) == (["RAFT REMOVE 3"], ["RAFT REMOVE 3"])
+    assert (old.requests, new.requests) == (["RAFT REMOVE 3"], ["RAFT REMOVE 3"])
 
 
-def test_another_member_is_asked_when_one_goes_away() -> None:
+def test_the_client_fails_over_to_another_member() -> None:
     """Only a failure to reach the first node is fatal."""
     gone, alive = two_members()
     gone.rows = [row(1, "leader", port=gone.port, state="self"), row(2, port=alive.port)]
@@ -336,10 +336,10 @@ def test_leadership_is_transferred() -> None:
             return [await transfer(cluster, None), await transfer(cluster, 3)]
 
     assert asyncio.run(work()) == [2, 3]
-    assert member.told == ["RAFT TRANSFER", "RAFT TRANSFER 3"]
+    assert member.requests == ["RAFT TRANSFER", "RAFT TRANSFER 3"]
 
 
-def test_the_client_passes_over_nodes_that_are_down_or_removed() -> None:
+def test_the_client_skips_nodes_that_are_down_or_removed() -> None:
     port = free_port_run(3)
     down, *others = (Address("127.0.0.1", port + offset) for offset in range(3))
     removed = FakeMember(port + 1)
@@ -406,13 +406,13 @@ def test_members_are_shown_in_a_table() -> None:
 
 
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
-def test_what_can_be_no_host_name_is_told(host: str) -> None:
+def test_an_invalid_host_name_is_reported(host: str) -> None:
     """Same behavior as `raftkv status`."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(ClusterClient([Address(host, 1)], login=Login(), timeout_seconds=1).members())
 
 
-def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
+def test_an_undecodable_address_is_passed_to_the_node() -> None:
     """The node rejects it with a reason, like any other invalid address."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("ERR Invalid node address specified")]

@@ -53,7 +53,7 @@ def test_weights_set_the_shares() -> None:
     assert counts_of(after(owned, plan_rebalance(owned, {1: 0, 2: 1.5, 3: 0.5}))) == [0, 12288, 4096]
 
 
-def test_a_drained_shard_fills_up_the_smallest_and_prefers_its_neighbours() -> None:
+def test_a_drained_shard_fills_up_the_smallest_and_prefers_its_neighbors() -> None:
     owned: Owned = {1: ((0, 4000),), 2: ((4000, 7000),), 3: ((7000, 9000),), 4: ((9000, 16384),)}
     assert plan_drain(owned, dict.fromkeys(owned, 1), 2) == [
         PlannedMove(2, 1, ((4000, 4500),)),
@@ -82,6 +82,6 @@ def test_an_interrupted_plan_ends_balanced_and_moves_no_more_slots(seed: int) ->
 
 
 @pytest.mark.parametrize("text", ["2", "2=", "=1", "2=-1", "2=nan", "2=1e9"])
-def test_a_wrong_weight_is_refused(text: str) -> None:
+def test_a_wrong_weight_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="must be SHARD=WEIGHT"):
         parse_weights([text])

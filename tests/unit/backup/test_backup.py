@@ -39,14 +39,14 @@ def back_up(node: Address, path: Path, *, may_be_stale: bool = False) -> None:
 class Node:
     """Answers RAFT BACKUP from a snapshot.
 
-    `spoil` may change the reply to a READ, or raise to close the connection.
+    `tamper` may change the reply to a READ, or raise to close the connection.
     """
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.place = Address("127.0.0.1", self._listener.getsockname()[1])
-        self.spoil: Callable[[bytes], bytes] = lambda data: data
+        self.tamper: Callable[[bytes], bytes] = lambda data: data
         self.reads: list[tuple[bytes, int]] = []
         #: How many times it will reply that there is no leader.
         self.leaderless_count = 0
@@ -97,7 +97,7 @@ class Node:
             return bulk(b"x")
         self.reads.append((name, offset))
         try:
-            return bulk(self.spoil(self._snapshot.read(name.decode(), offset, length)))
+            return bulk(self.tamper(self._snapshot.read(name.decode(), offset, length)))
         except ProtocolError as refusal:
             return f"-ERR {refusal}\r\n".encode()
 
@@ -126,9 +126,7 @@ def snapshots_count(path: Path) -> int:
 
 
 @pytest.mark.slow
-def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
-    node: Node, tmp_path: Path
-) -> None:
+def test_a_backup_waits_for_a_leader_unless_stale_data_is_allowed(node: Node, tmp_path: Path) -> None:
     """An election takes a second or two, but a removed node never has a leader again."""
     node.leaderless_count = 3
     back_up(node.place, tmp_path)
@@ -158,20 +156,20 @@ def test_files_that_the_archive_has_are_not_fetched_again(node: Node, tmp_path: 
 
 
 @pytest.mark.slow
-def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -> None:
+def test_omitted_public_key_writes_no_plaintext(node: Node, tmp_path: Path) -> None:
     """The encrypted snapshot belongs to a predecessor cluster, as after a restore."""
     Sample(tmp_path / "old", "01" * 16, encrypt_to=[make_key(tmp_path / "key")]).fill(10)
     before = set(tmp_path.rglob("*"))
     for arguments in (["old"], ["old", "--follow"]):
-        told = raftkv("backup", *arguments, "--node", str(node.place), cwd=tmp_path)
-        assert told.returncode == 2, told.stderr
-        assert "--encrypt-to" in told.stderr
-    told = raftkv("backup", "new", "--node", str(node.place), cwd=tmp_path, RAFTKV_KEY_FILE="key")
-    assert "pass the public key with --encrypt-to" in told.stderr
+        requests = raftkv("backup", *arguments, "--node", str(node.place), cwd=tmp_path)
+        assert requests.returncode == 2, requests.stderr
+        assert "--encrypt-to" in requests.stderr
+    requests = raftkv("backup", "new", "--node", str(node.place), cwd=tmp_path, RAFTKV_KEY_FILE="key")
+    assert "pass the public key with --encrypt-to" in requests.stderr
     assert set(tmp_path.rglob("*")) == before
 
 
-def test_download_goes_on_over_another_connection(node: Node, tmp_path: Path) -> None:
+def test_download_continues_over_another_connection(node: Node, tmp_path: Path) -> None:
     """Received data is not requested again."""
 
     def break_off(data: bytes) -> bytes:
@@ -179,46 +177,46 @@ def test_download_goes_on_over_another_connection(node: Node, tmp_path: Path) ->
             raise ConnectionAbortedError
         return data
 
-    node.spoil = break_off
+    node.tamper = break_off
     back_up(node.place, tmp_path)
     assert len(node.reads) == len(set(node.reads)) + 2
     assert snapshots_count(tmp_path) == 1
 
 
-def test_damaged_file_is_fetched_once_more(node: Node, tmp_path: Path) -> None:
+def test_corrupt_file_is_fetched_once_more(node: Node, tmp_path: Path) -> None:
     """The digest detects the corruption. An END without COMPLETE makes the node check its files."""
-    node.spoil = lambda data: bytes((data[0] ^ 1,)) + data[1:] if len(node.reads) == 4 else data
+    node.tamper = lambda data: bytes((data[0] ^ 1,)) + data[1:] if len(node.reads) == 4 else data
     back_up(node.place, tmp_path)
     assert node.ended == [[ID], [ID, b"COMPLETE"]]
     assert snapshots_count(tmp_path) == 1
 
 
 @pytest.mark.parametrize(
-    ("spoil", "error"),
+    ("tamper", "error"),
     [
         (lambda data: bytes((data[0] ^ 1,)) + data[1:], "sent a corrupt snapshot"),
         (lambda data: data[1:], "did not send the requested"),
         (lambda data: data + b"x", "did not send the requested"),
     ],
 )
-def test_wrong_bytes_make_no_backup(
-    node: Node, tmp_path: Path, spoil: Callable[[bytes], bytes], error: str
+def test_invalid_data_fails_the_backup(
+    node: Node, tmp_path: Path, tamper: Callable[[bytes], bytes], error: str
 ) -> None:
     """The command gives up after some attempts."""
-    node.spoil = spoil
+    node.tamper = tamper
     with pytest.raises(AdminError, match=error):
         back_up(node.place, tmp_path)
     assert snapshots_count(tmp_path) == 0
 
 
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
-def test_what_can_be_no_host_name_is_told(tmp_path: Path, host: str) -> None:
+def test_an_invalid_host_name_is_reported(tmp_path: Path, host: str) -> None:
     """Same behavior as `raftkv status`."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         back_up(Address(host, 1), tmp_path / "b")
 
 
-def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
+def test_a_server_other_than_raftkv_is_rejected(tmp_path: Path) -> None:
     """Any program could be listening there."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -235,7 +233,7 @@ def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
         thread.join()
 
 
-def test_places_are_read() -> None:
+def test_addresses_are_parsed() -> None:
     """HOST:PORT, with brackets for IPv6."""
     assert address_of("h:7001") == Address("h", 7001)
     assert address_of("[::1]:7001") == Address("::1", 7001)

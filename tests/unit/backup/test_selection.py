@@ -123,7 +123,7 @@ def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> 
         assert [selection.restore_point_of(shard).position.time_ms for shard in (1, 2)] == times_ms
 
 
-def test_a_shard_whose_folder_is_missing_is_not_new(archive: Archive) -> None:
+def test_a_shard_whose_directory_is_missing_is_not_new(archive: Archive) -> None:
     assert not is_new_shard(archive, 3)
     archive.register("a" * 32, 1, "a" * 32, (1, 2))
     assert [is_new_shard(archive, shard) for shard in (1, 2, 3)] == [False, False, True]
@@ -143,7 +143,7 @@ def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     assert [chosen(archive, cluster=each, shard=2) for each in "ca"] == [("d", 60), ("b", 30)]
 
 
-def test_a_moving_slot_counts_for_its_target_once_it_has_arrived(archive: Archive) -> None:
+def test_a_migrating_slot_belongs_to_its_target_once_it_has_arrived(archive: Archive) -> None:
     add(archive, "a", 10, shard=1, first="a")
     moved = ((0, 100),)
     rest = ((100, SLOT_COUNT),)

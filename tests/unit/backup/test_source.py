@@ -16,7 +16,7 @@ from tests.support.wire import LOOPBACK
 from tests.unit.server.running import running_node
 
 
-def test_a_snapshot_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_a_snapshot_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     """An address can pass to a node of another cluster after the backup has chosen it."""
     chosen = SourceState("ab" * 16, 1, 0, 1, True, True, 1, [], [])
 

@@ -70,7 +70,7 @@ def test_a_setting_is_found_by_each_of_its_names(word: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["nothing", "member nothing", "settings nothing"])
-def test_an_unknown_topic_is_refused(line: str) -> None:
+def test_an_unknown_topic_is_rejected(line: str) -> None:
     with pytest.raises(ConfigError, match="nothing"):
         help_text(ROOT, line.split())
 

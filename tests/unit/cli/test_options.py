@@ -57,7 +57,7 @@ def parse(monkeypatch: pytest.MonkeyPatch) -> Parse:
         ("RAFTKV_NODE=a:1 -u b:2", "b:2"),
     ],
 )
-def test_options_win_over_the_environment(parse: Parse, line: str, addresses: str) -> None:
+def test_options_override_the_environment(parse: Parse, line: str, addresses: str) -> None:
     assert " ".join(map(str, parse(line).addresses)) == addresses
 
 
@@ -70,9 +70,7 @@ def test_options_win_over_the_environment(parse: Parse, line: str, addresses: st
         ("RAFTKV_NODE=redis://url:x@a -u b:1", Login("env", "of env")),
     ],
 )
-def test_the_login_of_a_url_ranks_between_options_and_variables(
-    parse: Parse, line: str, login: Login
-) -> None:
+def test_url_credentials_rank_between_options_and_variables(parse: Parse, line: str, login: Login) -> None:
     assert parse(f"RAFTKV_USER=env RAFTKV_PASSWORD='of env' {line}").with_login(lambda given: given) == login
 
 
@@ -103,7 +101,7 @@ def test_tls_applies_to_all_nodes(parse: Parse) -> None:
         ("-u redis://a,rediss://b", "may differ only in host and port"),
     ],
 )
-def test_a_refusal_shows_no_password(parse: Parse, line: str, reason: str) -> None:
+def test_a_rejection_shows_no_password(parse: Parse, line: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason) as caught:
         _ = parse(line).addresses
     assert "secret" not in str(caught.value)

@@ -21,7 +21,7 @@ def raise_cluster_version(replica: Replica, cluster_version: int) -> None:
     replica.executor.store()
 
 
-def test_a_cluster_version_outlives_restarts_flushes_and_lower_entries() -> None:
+def test_a_cluster_version_survives_restarts_flushes_and_lower_entries() -> None:
     """The cluster version never decreases, and is not part of the data."""
     replica = Replica()
     assert replica.executor.cluster_version == 1

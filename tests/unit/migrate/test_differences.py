@@ -18,7 +18,7 @@ def difference_after_import(text: str) -> str:
     return str(end.value.value)
 
 
-def test_another_spelling_of_a_number_is_no_difference() -> None:
+def test_another_spelling_of_a_number_is_not_a_difference() -> None:
     doubles = "1.50, 1E2, 1.0000000000000000000000, 0.30000000000000004, 1.1000000000000001, 5e-324, 1e+308"
     integers = "18446744073709551615, -9223372036854775808, -0"
     assert difference_after_import(rf'[{doubles}, {integers}, "\"0.12345678901234567890123"]') == ""

@@ -123,7 +123,7 @@ def test_all_keys_are_right_however_far_the_copies_are_ahead(seed: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["RPUSH a 1", "RENAMENX b a", "MSETNX a 1 c 2"])
-def test_a_copy_is_not_in_the_way_of_an_earlier_command(text: str) -> None:
+def test_a_copy_does_not_conflict_with_an_earlier_command(text: str) -> None:
     following = Following()
     for each in ("SET b 1", "JSON.SET a $ 1", "JSON.DEL a", text, "DEL a", "JSON.SET a $ 2"):
         following.write(each)
@@ -158,7 +158,7 @@ def test_a_restored_document_is_copied_over_a_key_of_another_type() -> None:
     assert [b"DUMP", b"a"] in following.asked
 
 
-def test_a_source_without_json_commands_is_asked_nothing() -> None:
+def test_a_source_without_json_commands_is_not_queried() -> None:
     following = Following()
     for text in ("SET a 1", "RENAME a b", f"PEXPIREAT b {1 << 44}", "SWAPDB 0 1"):
         following.write(text)

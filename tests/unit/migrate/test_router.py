@@ -51,7 +51,7 @@ def test_a_command_goes_to_the_shards_that_it_concerns(text: str, db: int, expec
         ("COPY a a REPLACE DB 4", 0),
     ],
 )
-def test_a_command_that_needs_the_data_of_two_slots_is_refused(text: str, db: int) -> None:
+def test_a_command_that_needs_the_data_of_two_slots_is_rejected(text: str, db: int) -> None:
     """Keys b and c are in one shard, but a slot migration could separate them."""
     with pytest.raises(Unroutable):
         _routed(text, db)

@@ -52,9 +52,7 @@ async def test_an_added_parameter_loses_nothing(tmp_path: Path, storage: str) ->
 
 @pytest.mark.slow
 @on_a_loop
-async def test_a_renamed_field_is_named_at_the_start(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_renamed_field_is_named_at_startup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     class Renamed(State):
         balances: Table[str, int]
 
@@ -99,7 +97,7 @@ async def test_the_advice_for_a_wrong_time_names_the_method(caplog: pytest.LogCa
 
 
 @on_a_loop
-async def test_a_machine_of_bytes_is_checked_at_the_start_and_needs_no_results() -> None:
+async def test_a_machine_of_bytes_is_checked_at_startup_and_needs_no_results() -> None:
     with pytest.raises(Stopped, match="snapshot must return bytes"):
         await ByteReplica(SimpleNamespace(snapshot=str)).__aenter__()
     async with ByteReplica(SimpleNamespace(snapshot=bytes, apply=lambda *_: None)) as replica:
@@ -107,7 +105,7 @@ async def test_a_machine_of_bytes_is_checked_at_the_start_and_needs_no_results()
 
 
 @on_a_loop
-async def test_wrong_calls_are_refused() -> None:
+async def test_wrong_calls_are_rejected() -> None:
     async with Replica(Bank, command_bytes_max=2000) as bank:
         with pytest.raises(TypeError, match="deposit is a command; use apply"):
             await bank.read(Bank.deposit, "ann", 5)
@@ -143,7 +141,7 @@ async def test_once_keeps_results_and_refusals() -> None:
 
 
 @on_a_loop
-async def test_once_forgets_its_keys() -> None:
+async def test_once_keys_expire() -> None:
     async with Replica(Bank) as bank:
         once = bank.once("a", retention=timedelta(milliseconds=1))
         assert await once.apply(Bank.deposit, "ann", 5) == 5
@@ -189,7 +187,7 @@ async def test_a_lost_lock_ends_its_block() -> None:
 
 
 @on_a_loop
-async def test_the_leaders_work_starts_again_after_not_done_and_other_errors_come_out() -> None:
+async def test_the_leader_task_restarts_after_not_done_and_other_errors_propagate() -> None:
     errors = [NotDone("for a moment"), KeyError("a bug")]
 
     async def work(_term: int) -> None:
@@ -202,7 +200,7 @@ async def test_the_leaders_work_starts_again_after_not_done_and_other_errors_com
 
 
 @on_a_loop
-async def test_200_viewers_share_their_looks() -> None:
+async def test_200_viewers_share_their_reads() -> None:
     looks = []
 
     def balance(state: Bank, owner: str) -> int:
@@ -239,7 +237,7 @@ async def test_a_viewer_sees_time_pass_and_entries_expire() -> None:
 
 
 @on_a_loop
-async def test_calls_that_wait_and_later_ones_hear_stopped(tmp_path: Path) -> None:
+async def test_pending_and_later_calls_raise_stopped(tmp_path: Path) -> None:
     members = free_addresses(3)
     async with Replica(Bank, tmp_path, address=members[0], members=members) as alone:
         calls = [alone.apply(Bank.deposit, "ann", 1), alone.read(Bank.balance, "ann"), alone.serve_forever()]
@@ -254,7 +252,7 @@ async def test_calls_that_wait_and_later_ones_hear_stopped(tmp_path: Path) -> No
 
 
 @on_a_loop
-async def test_a_replica_without_a_majority_says_not_done(tmp_path: Path) -> None:
+async def test_a_replica_without_a_quorum_raises_not_done(tmp_path: Path) -> None:
     members = free_addresses(3)
     async with Replica(Bank, tmp_path, address=members[0], members=members, leader_wait_ms=10) as alone:
         with pytest.raises(NotDone, match="no leader"):
@@ -262,7 +260,7 @@ async def test_a_replica_without_a_majority_says_not_done(tmp_path: Path) -> Non
 
 
 @on_a_loop
-async def test_a_replica_is_no_leader_before_the_bootstrap_or_after_its_end(tmp_path: Path) -> None:
+async def test_a_replica_is_not_leader_before_bootstrap_or_after_shutdown(tmp_path: Path) -> None:
     members = free_addresses(3)
     async with Replica(Bank, tmp_path, address=members[0], members=members) as alone, Replica(Bank) as bank:
         await bank.ready()
@@ -313,7 +311,7 @@ async def test_a_cancelled_call_disturbs_no_other() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @on_a_loop
-async def test_a_replica_refuses_calls_after_a_fork() -> None:
+async def test_a_replica_rejects_calls_after_a_fork() -> None:
     async with Replica(Bank) as bank:
         if (pid := os.fork()) == 0:
             try:

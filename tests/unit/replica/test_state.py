@@ -123,7 +123,7 @@ def test_a_state_works_without_a_cluster() -> None:
         ("@command\n def go(self) -> Custom: ...", "cannot store Custom"),
     ],
 )
-def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> None:
+def test_a_wrong_class_is_rejected_when_it_is_made(body: str, complaint: str) -> None:
     key = make_dataclass("Key", [("zone", str, "")], frozen=True)
     with pytest.raises(TypeError, match=complaint):
         exec(f"class Wrong(State):\n {body}", globals() | {"Decimal": Decimal, "Key": key})
@@ -133,7 +133,7 @@ class Custom:
     pass
 
 
-def test_constants_are_no_fields() -> None:
+def test_constants_are_not_fields() -> None:
     class Limited(State):
         SMALL: Final = 5
         LARGE: Final[int] = 9
@@ -142,7 +142,7 @@ def test_constants_are_no_fields() -> None:
     assert (Limited.SMALL, Limited.LARGE, list(schema_of(Limited).fields)) == (5, 9, ["_once"])
 
 
-def test_a_field_of_a_plain_mixin_is_refused() -> None:
+def test_a_field_of_a_plain_mixin_is_rejected() -> None:
     class Audited:
         trail: list[str] = []  # noqa: RUF012 - the mistake
 
@@ -275,8 +275,8 @@ def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None
                 model[key] = value
             elif step != "look" and key in model:
                 ends[key] = {"pop": 0, "expire": house.time_ms + value, "keep": float("inf")}[step]
-            for due in [key for key, end_ms in ends.items() if end_ms <= house.time_ms]:
-                del model[due], ends[due]
+            for expired in [key for key, end_ms in ends.items() if end_ms <= house.time_ms]:
+                del model[expired], ends[expired]
         assert house.apply(House.change, steps) == (len(model), sorted(model.items()))
         if is_swept:
             house.store(house.make_entry()[0])
@@ -302,7 +302,7 @@ def test_a_new_name_for_the_type_of_the_keys_hides_nothing() -> None:
     assert Leader(Newer, rows_of_a_bank()).read(lambda state: dict(state.cents)) == {"ann": 100}
 
 
-def test_looking_at_a_value_keeps_what_a_newer_release_has_added() -> None:
+def test_reading_a_value_preserves_members_added_by_a_newer_release() -> None:
     @dataclass
     class Price:
         price: int
@@ -320,7 +320,7 @@ def test_looking_at_a_value_keeps_what_a_newer_release_has_added() -> None:
     assert newer.read(lambda state: state.lots["vase"]) == Lot(5, {"ann"})
 
 
-def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
+def test_only_commands_that_add_no_data_run_while_space_is_low() -> None:
     leader = Leader(House)
     leader.apply(House.run, "self.numbers[1] = self.numbers[2] = 7")
     leader.may_add = False
@@ -330,7 +330,7 @@ def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
     assert leader.read(lambda house: dict(house.numbers)) == {2: 7}
 
 
-def test_a_command_that_the_disks_have_no_room_for_changes_nothing() -> None:
+def test_a_command_that_the_disks_have_no_space_for_changes_nothing() -> None:
     leader = Leader(House)
     leader.available_bytes = 1000
     leader.apply(House.run, "self.numbers[1] = 7")

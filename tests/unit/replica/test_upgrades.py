@@ -307,7 +307,7 @@ def test_set_elements_and_dict_keys_with_unknown_members_cannot_change(is_set: b
 
 
 @pytest.mark.parametrize("style", STYLES)
-def test_arguments_and_results_keep_members_that_the_leader_lacks(style: str) -> None:
+def test_arguments_and_results_keep_members_unknown_to_the_leader(style: str) -> None:
     old, new = versions(style)
     caller = Caller(new, old, stocked(old, new))
     item = new.Item(5, 0, "gift")

@@ -99,7 +99,7 @@ def test_identity_of_a_restore_point_does_not_depend_on_its_snapshot(sample: Sam
     )
 
 
-def test_refusal_names_the_nearest_restore_points(sample: Sample) -> None:
+def test_rejection_names_the_nearest_restore_points(sample: Sample) -> None:
     sample.fill(10).begin_timeline()
     sample.fill(30)
     for index, reason in (
@@ -147,7 +147,7 @@ def test_latest_state_is_that_of_reverted_volumes_although_the_clock_was_ahead(s
     assert sample.restore() == state(12, 12)
 
 
-def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> None:
+def test_latest_state_is_rejected_if_its_snapshot_is_missing(sample: Sample) -> None:
     sample.fill(10).begin_timeline()
     sample.log(31, 40)
     with pytest.raises(NotRestorable, match="missing or incomplete; the nearest restore point is entry 20 "):
@@ -183,14 +183,14 @@ def test_time_also_occurs_twice_if_the_clock_jumped_right_after_the_snapshot(sam
         sample.restore(time_ms=125)
 
 
-def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
+def test_entries_with_a_gap_are_not_stored(sample: Sample) -> None:
     with pytest.raises(TimelineMismatch, match="entry 13 of term 2 does not follow entry 11 "):
         sample.cluster.add_entries(sample.timeline, position_at(10), [entry_at(11), entry_at(13)])
     assert sample.cluster.timelines() == []
 
 
 @pytest.mark.slow
-def test_full_segment_ends(sample: Sample) -> None:
+def test_full_segment_is_closed(sample: Sample) -> None:
     sample.snapshot(10)
     sample.log(11, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
     assert [each.last_index for each in sample.cluster.timelines()[0].segments()] == [12, 13]
@@ -198,7 +198,7 @@ def test_full_segment_ends(sample: Sample) -> None:
 
 
 @pytest.mark.slow
-def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
+def test_any_corruption_of_any_object_is_rejected(sample: Sample) -> None:
     sample.fill(10).log(21, 22)
     paths = [sample.part_with(b"state 10"), sample.object_at("snapshots", 10), sample.object_at("log", 11)]
     other = sample.part_with(b"shared").read_bytes()
@@ -219,7 +219,7 @@ def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
 
 
 @pytest.mark.parametrize("is_in_digest", [False, True])
-def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, is_in_digest: bool) -> None:
+def test_corrupt_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, is_in_digest: bool) -> None:
     snapshot = snapshot_at(tmp_path / "node", 10)
     table, *others = snapshot.manifest.files
     path = next(tmp_path.glob(f"node/snapshots/*/{table.name}"))
@@ -378,7 +378,7 @@ def test_the_check_covers_only_the_latest_restore_point(sample: Sample) -> None:
         sample.cluster.check_complete(sample.timeline, 30, 21)
 
 
-def test_objects_that_are_pruned_during_a_verification_are_no_damage(sample: Sample) -> None:
+def test_objects_that_are_pruned_during_a_verification_are_not_corruption(sample: Sample) -> None:
     lost = sample.fill(10, 20, 30).part_with(b"state 30")
 
     def prune_and_lose(_done: int, _total: int) -> None:

@@ -12,7 +12,7 @@ from raftkv.backup.archive.pruning import Pruned
 from tests.unit.backup.archive.sample import CLUSTER_ID, Sample, state
 
 
-def test_newest_old_snapshot_stays_with_all_that_follows(tmp_path: Path) -> None:
+def test_latest_expired_snapshot_and_later_objects_are_retained(tmp_path: Path) -> None:
     sample = Sample(tmp_path).fill(10, 20, 30, 40)
     assert sample.prune(301) == Pruned()
     assert sample.prune(150) == Pruned(snapshots_count=2, segments_count=1, parts_count=2)
@@ -21,7 +21,7 @@ def test_newest_old_snapshot_stays_with_all_that_follows(tmp_path: Path) -> None
     assert list(sample.cluster.faults()) == []
 
 
-def test_single_backups_go_until_the_last_one(tmp_path: Path) -> None:
+def test_one_off_backups_are_pruned_except_the_last(tmp_path: Path) -> None:
     sample = Sample(tmp_path)
     for index in (10, 20, 30, 15):  # the last one is from a stale node
         sample.begin_timeline()
@@ -42,7 +42,7 @@ def test_other_clusters_and_unknown_objects_stay(tmp_path: Path) -> None:
     assert predecessor.restore(15) == state(10, 15)
 
 
-def test_no_file_goes_while_a_manifest_is_damaged(tmp_path: Path) -> None:
+def test_no_file_is_deleted_while_a_manifest_is_corrupt(tmp_path: Path) -> None:
     sample = Sample(tmp_path).fill(10, 20, 30)
     path = sample.object_at("snapshots", 30)
     path.write_bytes(b"broken")

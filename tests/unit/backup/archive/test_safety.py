@@ -25,24 +25,24 @@ def outcome_of(sample: Sample, index: int | None = None) -> object:
         return type(refusal)
 
 
-def test_a_segment_that_follows_an_entry_with_other_rows_is_refused(sample: Sample) -> None:
+def test_a_segment_that_follows_an_entry_with_other_rows_is_rejected(sample: Sample) -> None:
     sample.fill(10).log(21, 30, value=b"other")
     assert outcome_of(sample) is TimelineMismatch
     assert "different timeline" in next(sample.cluster.faults())
 
 
-def test_a_segment_that_overlaps_entries_with_other_rows_is_refused(sample: Sample) -> None:
+def test_a_segment_that_overlaps_entries_with_other_rows_is_rejected(sample: Sample) -> None:
     sample.fill(10).log(15, 30, value=b"other")
     assert outcome_of(sample) is TimelineMismatch
 
 
-def test_a_snapshot_of_another_timeline_is_refused(sample: Sample) -> None:
+def test_a_snapshot_of_another_timeline_is_rejected(sample: Sample) -> None:
     sample.fill(10).log(21, 30)
     sample.snapshot(20, shift_ms=1)
     assert outcome_of(sample) is TimelineMismatch
 
 
-def test_the_newest_state_is_not_restorable_if_a_segment_is_missing(sample: Sample) -> None:
+def test_the_latest_state_is_not_restorable_if_a_segment_is_missing(sample: Sample) -> None:
     sample.fill(10).log(31, 40)
     assert outcome_of(sample) is NotRestorable
 

@@ -30,7 +30,7 @@ from tests.unit.server.core.executor.large_collections import names
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An intact data directory."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
@@ -42,9 +42,9 @@ def shown(path: Path, **what: int | bool) -> list[str]:
     return output.getvalue().splitlines()
 
 
-def test_log_shows_entries_in_words(whole: Path) -> None:
+def test_log_shows_entries_as_text(intact: Path) -> None:
     """Index, term, time, and the members."""
-    lines = shown(whole)
+    lines = shown(intact)
     assert lines[:4] == [
         "node 2",
         "current term 3, voted for 3",
@@ -56,7 +56,7 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
     assert len(lines) == 4 + LAST_INDEX - 20
 
 
-def test_failure_to_write_what_a_log_holds_is_not_the_logs(whole: Path) -> None:
+def test_an_output_error_is_not_reported_as_log_corruption(intact: Path) -> None:
     """For example, `raftkv log | head` closes the pipe early."""
 
     class Full(io.StringIO):
@@ -64,12 +64,12 @@ def test_failure_to_write_what_a_log_holds_is_not_the_logs(whole: Path) -> None:
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
 
     with pytest.raises(BrokenPipeError):
-        run_log(whole, Full())
+        run_log(intact, Full())
 
 
-def test_log_as_json_is_a_line_per_entry(whole: Path) -> None:
+def test_log_as_json_is_a_line_per_entry(intact: Path) -> None:
     """The first line describes the whole log."""
-    head, first, *_, last = [json.loads(line) for line in shown(whole, is_json=True, has_rows=True)]
+    head, first, *_, last = [json.loads(line) for line in shown(intact, is_json=True, has_rows=True)]
     assert head["boundary"] == {"index": 20, "term": 2}
     assert head["applied"] == APPLIED_INDEX
     assert first["kind"] == "command"
@@ -77,14 +77,14 @@ def test_log_as_json_is_a_line_per_entry(whole: Path) -> None:
     assert last["voters"] == [2, 3, 4]
 
 
-def test_log_of_a_copied_log_directory_alone(whole: Path, tmp_path: Path) -> None:
+def test_log_of_a_copied_log_directory_alone(intact: Path, tmp_path: Path) -> None:
     """Some users send only this directory."""
-    copy = Path(shutil.copytree(whole / "log", tmp_path / "copied"))
-    assert len(shown(copy)) == len(shown(whole)) - 1
+    copy = Path(shutil.copytree(intact / "log", tmp_path / "copied"))
+    assert len(shown(copy)) == len(shown(intact)) - 1
 
 
 @pytest.mark.parametrize("is_json", [False, True])
-def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json: bool) -> None:
+def test_log_truncated_by_corruption_is_not_shown_as_complete(tmp_path: Path, is_json: bool) -> None:
     """RocksDB silently treats the first corrupt record as the end of the write-ahead log."""
     store = LogStore(tmp_path / "log", create=True)
     for index in range(1, 4):
@@ -120,7 +120,7 @@ def test_log_with_an_undecodable_entry_exits_with_1(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
+def test_every_kind_of_change_is_shown_as_text_and_as_json() -> None:
     replica, shown_changes = Replica(), set[str]()
     for args in (
         [STORE_SETTINGS, b"notify-keyspace-events", b"KA"],
@@ -151,7 +151,7 @@ def test_a_cluster_version_is_shown_in_log_and_json() -> None:
     assert describe(entry, has_rows=True) == (facts, ["7 term 3 cluster version 99"])
 
 
-def test_membership_in_words() -> None:
+def test_membership_as_text() -> None:
     """Joint memberships, learners and future voters."""
     membership = Membership(
         (1, 4),

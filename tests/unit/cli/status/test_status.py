@@ -18,7 +18,7 @@ from tests.support.admin import status_at
 from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
 
 
-def test_every_member_is_asked_for_its_own_figures() -> None:
+def test_every_member_is_queried_for_its_own_status() -> None:
     """The first node returns the member list. Unreachable members have null instead of stale values."""
     places = places_of(3)
 
@@ -61,7 +61,7 @@ def test_answer_of_another_node_is_not_counted() -> None:
         ([b":1\r\n"], "is not a raftkv node"),
     ],
 )
-def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: str) -> None:
+def test_a_server_that_is_not_a_ready_node_is_reported(replies: list[bytes], reason: str) -> None:
     """The error says what listens there instead."""
     (place,) = places_of(1).values()
 
@@ -75,7 +75,7 @@ def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: 
     assert reason in str(caught.value)
 
 
-def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_node_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every request has a timeout."""
     monkeypatch.setattr(status_module, "REPLY_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -84,7 +84,7 @@ def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
             asyncio.run(status_at(place, login=Login()))
 
 
-def test_only_changes_are_lines() -> None:
+def test_only_changes_are_printed() -> None:
     """A line is printed for each change, but not for changed indexes."""
     nothing = cluster(node(1, None), node(2, None), leader=None)
     elected = cluster(node(1, "leader"), node(2), leader=1)
@@ -105,7 +105,7 @@ def test_only_changes_are_lines() -> None:
     assert changes(later, locked) == ["node 1 rejected the password"]
 
 
-def test_disks_that_hang_or_fill_up_are_lines() -> None:
+def test_stalled_and_full_disks_are_printed() -> None:
     """The lines appear long before the disks affect the cluster."""
     well = cluster(node(1, "leader"), leader=1)
     short = cluster(replace(node(1, "leader"), disk="low"), leader=1)
@@ -118,7 +118,7 @@ def test_disks_that_hang_or_fill_up_are_lines() -> None:
     assert changes(stalled, again) == ["node 1 has a healthy disk again"]
 
 
-def test_damage_and_a_removal_are_lines() -> None:
+def test_corruption_and_removal_are_printed() -> None:
     well = cluster(node(1), leader=None)
     corrupt = cluster(replace(node(1), corruption="bad block"), leader=None)
     assert (changes(well, corrupt), changes(corrupt, corrupt)) == (["node 1 is corrupt: bad block"], [])
@@ -127,7 +127,7 @@ def test_damage_and_a_removal_are_lines() -> None:
     assert changes(None, removed) == ["node 1 is up at h:1 as removed node, term 3"]
 
 
-def test_a_node_that_lets_in_strangers_is_marked() -> None:
+def test_a_node_that_accepts_unauthenticated_peers_is_marked() -> None:
     """This mode is only meant for rolling out cluster_secret."""
     console = Console(width=120, record=True, file=io.StringIO())
     console.print(table_of(cluster(replace(node(1, "leader"), is_secret_optional=True), leader=1), notes={}))
@@ -148,7 +148,7 @@ def test_table_shows_unreachable_nodes_and_notes() -> None:
 
 
 @pytest.mark.parametrize("host", ["a..b", "h" * 64, "\udcff"])
-def test_what_can_be_no_host_name_is_told(host: str) -> None:
+def test_an_invalid_host_name_is_reported(host: str) -> None:
     """Python's codecs reject the name before it reaches a resolver."""
     with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(status_at(Address(host, 1), login=Login()))

@@ -18,14 +18,14 @@ PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"format": 1, "nodes": "x", "port": 1}'])
-def test_damaged_cluster_file_is_refused(tmp_path: Path, text: str) -> None:
+def test_corrupt_cluster_file_is_rejected(tmp_path: Path, text: str) -> None:
     """Otherwise it could start as another cluster."""
     (tmp_path / "cluster.json").write_text(text)
     with pytest.raises(ConfigError, match=r"cluster\.json is corrupt"):
         ClusterDir(tmp_path, ClusterShape(nodes=3, port=7001))
 
 
-def test_newer_cluster_file_is_refused_by_name(tmp_path: Path) -> None:
+def test_newer_cluster_file_is_rejected_by_name(tmp_path: Path) -> None:
     """A later release may use another format."""
     (tmp_path / "cluster.json").write_text(json.dumps({"format": 2, "nodes": 3, "port": 7001}))
     with pytest.raises(ConfigError, match="has format 2, but this raftkv supports 1"):

@@ -40,7 +40,7 @@ def test_ports_that_were_turned_off_are_not_mentioned(first: int) -> None:
     assert chosen(first, standalone_port=0, http_port=0) == ([0, 0, 0], [])
 
 
-def test_one_taken_port_leaves_its_kind_out(first: int) -> None:
+def test_one_busy_port_disables_that_listener_on_all_nodes(first: int) -> None:
     with socket.create_server(("127.0.0.1", first + 4)):
         notice = f"no standalone ports: port {first + 4} is in use; choose another with --standalone-port"
         assert chosen(first) == ([0, 0, first + 10], [notice, NO_SENTINEL])
@@ -62,7 +62,7 @@ def test_server_on_the_ipv6_address_of_localhost_takes_a_port(first: int) -> Non
         assert chosen(first)[0] == [0, 0, first + 10]
 
 
-def test_defaults_give_way_to_ports_that_were_asked_for(first: int) -> None:
+def test_explicit_ports_take_precedence_over_defaults(first: int) -> None:
     assert chosen(first, http_port=first)[0] == [0, 0, first]
     assert chosen(first, reserved=(first + 5,))[0] == [first, 0, first + 10]
 

@@ -19,32 +19,32 @@ class Sink:
     def __init__(self, client_id: int = 1) -> None:
         self.client_id = client_id
         self.session = open_session()
-        self.told: list[object] = []
+        self.notifications: list[object] = []
         self.replies: list[Reply] = []
-        self.on_told: Callable[[], object] = lambda: None
+        self.on_notify: Callable[[], object] = lambda: None
 
     def resolve(self, first_seq: int, replies: Sequence[Reply]) -> None:
-        self.on_told()
-        self.told += enumerate(replies, first_seq)
+        self.on_notify()
+        self.notifications += enumerate(replies, first_seq)
         self.replies += replies
 
     def resolve_encoded(self, _read: WaitingRead, data: bytes) -> bool:
-        self.told.append(data.decode())
+        self.notifications.append(data.decode())
         return False
 
     def end_read(self, _read: WaitingRead, run_count: int) -> None:
-        self.told.append(f"{run_count} run")
+        self.notifications.append(f"{run_count} run")
 
     def reject_read(self, _read: WaitingRead) -> None:
-        self.told.append("refused")
+        self.notifications.append("refused")
 
     def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        self.on_told()
-        self.told += [(seq, "refused", args[0]) for seq, args in enumerate(commands, first_seq)]
+        self.on_notify()
+        self.notifications += [(seq, "refused", args[0]) for seq, args in enumerate(commands, first_seq)]
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        self.on_told()
-        self.told += [(seq, "unknown") for seq in range(first_seq, first_seq + len(commands))]
+        self.on_notify()
+        self.notifications += [(seq, "unknown") for seq in range(first_seq, first_seq + len(commands))]
 
 
 def new_queue() -> WriteQueue:

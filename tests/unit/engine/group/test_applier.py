@@ -22,7 +22,7 @@ def first_replies(cluster: Cluster, client: Client) -> list[int]:
     return replies
 
 
-def test_replies_leave_with_their_entry() -> None:
+def test_replies_are_sent_when_their_entry_is_applied() -> None:
     node = single_node()
     client, other = node.connect(), node.connect()
     client.send(*["INCR k"] * 3)
@@ -48,7 +48,7 @@ def test_a_stall_in_the_middle_repeats_nothing(stall_ms: int, later_replies: lis
     assert node.ask("GET k") == [b"5"]
 
 
-def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_in_mid_batch_notifies_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two commands are in the log, and the others in the queue."""
     monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 2)
     node = single_node(batch_wait_ms=0.0)

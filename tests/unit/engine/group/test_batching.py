@@ -24,7 +24,7 @@ def test_commands_wait_while_an_entry_is_in_flight_but_not_longer_than_the_windo
     assert (batcher.in_flight_count, batcher.wait_ns(2_000, GATHER_NS)) == (0, 0)
 
 
-def test_nothing_of_an_earlier_term_is_waited_for() -> None:
+def test_entries_of_an_earlier_term_do_not_delay_a_batch() -> None:
     """The entry may never be applied."""
     batcher = Batcher()
     batcher.on_made(7, 1, 0)

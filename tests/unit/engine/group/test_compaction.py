@@ -77,7 +77,7 @@ class Group:
             self.compactor.on_tick()
 
 
-def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> None:
+def test_low_disk_reclaims_deleted_rows_without_further_writes() -> None:
     """Only this node starts compactions meanwhile, and none while a snapshot needs the space."""
     group = Group()
     for group.is_low, group.is_flushed, group.is_receiving, calls in (
@@ -92,7 +92,7 @@ def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> N
         assert group.calls == calls
 
 
-def test_node_with_enough_space_frees_what_was_deleted_while_the_group_was_short() -> None:
+def test_node_with_enough_space_reclaims_rows_deleted_during_disk_pressure() -> None:
     """The other nodes may end the disk pressure before this one has flushed the deletions."""
     group = Group()
     group.durable_index = 20

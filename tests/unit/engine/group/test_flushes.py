@@ -8,7 +8,7 @@ from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.parts import DrivenLoop
 
 
-def test_a_flush_is_done_when_it_has_ended() -> None:
+def test_a_flush_is_reported_only_after_it_completes() -> None:
     """redis LASTSAVE, INFO persistence."""
     clock = DrivenClock()
     loop = DrivenLoop(clock)
@@ -25,7 +25,7 @@ def test_a_flush_is_done_when_it_has_ended() -> None:
     assert saves.status() == SaveStatus(last_time_s=started_s + 5, count=1, last_took_s=5)
 
 
-def test_one_that_waits_for_another_ends_after_it() -> None:
+def test_a_queued_flush_completes_after_the_running_one() -> None:
     """redis BGSAVE SCHEDULE: a later request ends later."""
     clock = DrivenClock()
     loop = DrivenLoop(clock)

@@ -74,26 +74,26 @@ def test_a_batch_is_settled_by_the_entry_that_holds_it() -> None:
     assert all(again.batch.is_answered for again in applied(outbox, first)), "once"
 
 
-def test_answers_for_other_nodes_and_earlier_incarnations_are_not_taken() -> None:
+def test_responses_for_other_nodes_and_earlier_incarnations_are_ignored() -> None:
     outbox, batch = ForwardOutbox(2, INCARNATION), batch_of(b"a")
     own = answer_to(forward(outbox, batch))
     other, earlier = Answer(Origin(3, INCARNATION, 1), [b"x"]), Answer(Origin(2, INCARNATION + 1, 1), [b"y"])
     assert answered(outbox, other, earlier, own) == [BatchResult(batch, [b"a"], [])]
 
 
-def test_only_the_rest_of_a_cut_batch_is_lost_with_its_leader() -> None:
+def test_only_the_remainder_of_a_split_batch_is_lost_with_its_leader() -> None:
     outbox, sink = ForwardOutbox(2, INCARNATION), Sink()
     forward(outbox, add(new_queue(), sink, 0, b"a", b"b", b"c"))
     (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a", b"b"], waiters=[(1, 0, 2)]))
     results.deliver(is_stored=True)
-    assert sink.told == [(0, b"a"), (1, b"b")]
+    assert sink.notifications == [(0, b"a"), (1, b"b")]
     (rest,) = outbox.take_lost(6)
     (results,) = applied(outbox, forward(outbox, rest, term=6), term=6)
     results.deliver(is_stored=True)
-    assert sink.told == [(0, b"a"), (1, b"b"), (2, b"c")]
+    assert sink.notifications == [(0, b"a"), (1, b"b"), (2, b"c")]
 
 
-def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> None:
+def test_the_messages_of_an_abandoned_script_are_still_published() -> None:
     """Its writes have taken effect."""
     outbox, messages = ForwardOutbox(2, INCARNATION), [Publication(b"channel", b"text", is_shard=False)]
     forward(outbox, batch_of(b"a"))
@@ -130,7 +130,7 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
     assert applied(outbox, again, term=6) == [BatchResult(one, [b"a"], [])]
 
 
-def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
+def test_unacknowledged_batches_are_resent() -> None:
     """The message may be lost, or the leader may have had no space."""
     outbox = ForwardOutbox(2, INCARNATION)
     first = forward(outbox, batch_of(b"a"))
@@ -152,7 +152,7 @@ def test_a_large_batch_gets_time_to_arrive_before_it_is_sent_again() -> None:
     assert outbox.resend(term=5, to=1, now_ns=3_200_000_000) == [first]
 
 
-def test_a_repetition_is_bounded() -> None:
+def test_a_retransmission_is_bounded() -> None:
     """About a megabyte, but at least one batch."""
     outbox = ForwardOutbox(2, INCARNATION)
     forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(4)]
@@ -172,7 +172,7 @@ def test_all_batches_are_sent_again_if_only_the_repeated_one_was_applied(
     assert outbox.resend(term=5, to=1, now_ns=2_400_000_000) == [], "they get time to arrive"
 
 
-def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
+def test_an_empty_batch_replaces_abandoned_batches() -> None:
     """The leader skips them. Otherwise a late copy of the second could be done without the first."""
     outbox, inbox = ForwardOutbox(2, INCARNATION), ForwardInbox()
     batches = [batch_of(bytes(1000), deadline_ns=100), batch_of(b"a", deadline_ns=200)]
@@ -210,7 +210,7 @@ def test_a_leader_takes_each_batch_once_and_in_order() -> None:
     assert taken == [1, 2, 3]
 
 
-def test_every_origin_incarnation_and_term_is_counted_apart() -> None:
+def test_every_origin_incarnation_and_term_is_tracked_separately() -> None:
     """A message of an earlier incarnation may arrive after the first one of the new incarnation."""
     inbox = ForwardInbox()
     for incarnation, sender in ((INCARNATION, 2), (INCARNATION, 3), (INCARNATION + 1, 2)):
@@ -221,7 +221,7 @@ def test_every_origin_incarnation_and_term_is_counted_apart() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"\xc1", encode_batch(ForwardedBatch([], [(1, 0, 1)]))])
-def test_garbage_is_not_taken(payload: bytes) -> None:
+def test_garbage_is_rejected(payload: bytes) -> None:
     """Contract: raises CorruptEntry, and the number is still unused."""
     inbox = ForwardInbox()
     with pytest.raises(CorruptEntry):
@@ -240,7 +240,7 @@ def take_names(queue: WriteQueue, *, term: int = 5) -> list[bytes]:
     return names
 
 
-def test_what_was_forwarded_in_an_earlier_term_never_runs() -> None:
+def test_a_batch_forwarded_in_an_earlier_term_never_runs() -> None:
     """Its origin forwards it again, so it would be executed twice."""
     queue = new_queue()
     add_forwarded(queue, b"old")

@@ -152,7 +152,7 @@ def test_entries_that_were_lost_do_not_slow_down_a_later_term() -> None:
     assert leader.core.last_index == last_index + 2
 
 
-def test_an_entry_ends_at_its_size() -> None:
+def test_an_entry_is_closed_at_its_size_limit() -> None:
     node = single_node(batch_wait_ms=0.0)
     node.ask([b"SET", b"a", bytes(FULL_ENTRY_BYTES // 2)])
     last_index = node.core.last_index
@@ -160,7 +160,7 @@ def test_an_entry_ends_at_its_size() -> None:
     assert node.core.last_index == last_index + 3
 
 
-def test_an_entry_ends_after_its_time() -> None:
+def test_an_entry_is_closed_at_its_time_limit() -> None:
     node = single_node(batch_wait_ms=0.0)
     node.ask("EVAL return(redis.call('incr','n')) 0", "DEL n")
     node.server.scripts.engine.add_listener(lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000))
@@ -183,7 +183,7 @@ def test_clients_wait_while_too_many_writes_are_unanswered() -> None:
     assert [client.replies() for client in clients] == [[b"OK"]] * 3
 
 
-def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() -> None:
+def test_a_follower_does_not_acknowledge_a_duplicate_before_the_entry_is_durable() -> None:
     """RaftCore.ready: the messages_after_persist of a Ready without writes wait for earlier writes."""
     cluster = three_nodes(batch_wait_ms=0.0)
     follower = cluster[2]
@@ -265,7 +265,7 @@ def test_a_follower_reads_by_the_clock_of_its_leader() -> None:
     assert client.replies() == [None]
 
 
-def test_an_expired_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
+def test_a_read_times_out_if_an_expiry_never_commits() -> None:
     """request_timeout_ms: the error is definite, because it is a read."""
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].ask("SET a 1 PX 50000")
@@ -281,7 +281,7 @@ def test_an_expired_key_that_stays_unsettled_is_not_waited_for_for_ever() -> Non
     assert client.owes_nothing
 
 
-def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
+def test_a_lost_expiry_entry_does_not_block_expiry_in_a_later_term() -> None:
     """At most one expiry entry is in flight. One that was overwritten does not count."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1 PX 300", "SET b 1 PX 20000")
@@ -305,7 +305,7 @@ def test_a_lost_expiry_does_not_stop_a_later_terms() -> None:
 # -- long reads ----------------------------------------------------------------------------
 
 
-def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
+def test_a_long_read_runs_in_slices_while_writes_continue() -> None:
     """Work on many rows runs in slices, with the view from its beginning."""
     node = single_node(batch_wait_ms=0.0)
     node.ask(*[f"SET {number} x" for number in range(3000)])
@@ -328,7 +328,7 @@ def test_a_long_read_runs_in_slices_while_writes_go_on() -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protocol: int) -> None:
+def test_reads_of_many_keys_run_in_slices_on_a_consistent_view(protocol: int) -> None:
     """An MGET of a million keys blocked a leader for 15 s, which caused a failover."""
     node = single_node()
     node.ask(*[f"SET {number} {number}" for number in range(3000)], "SET due x PX 10")
@@ -351,7 +351,7 @@ def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protoco
     assert reader.owes_nothing
 
 
-def test_long_reads_take_turns() -> None:
+def test_long_reads_run_round_robin() -> None:
     """LongReads: a short read does not wait for an earlier long one."""
     node = single_node()
     answers: list[Reply] = []
@@ -420,7 +420,7 @@ def test_long_reads_of_clients_that_left_are_dropped() -> None:
     assert [client.is_closed for client in crowd] == [True] * 19 + [False]
 
 
-def test_a_long_read_that_fails_answers_an_error() -> None:
+def test_a_long_read_that_fails_returns_an_error() -> None:
     """A bug in a handler affects only its command. A failed disk stops the node."""
     node = single_node()
 
@@ -466,7 +466,7 @@ def test_a_stopped_group_does_nothing() -> None:
     assert not node.loop.run_once()
 
 
-def test_state_is_flushed_after_so_many_commands() -> None:
+def test_state_is_flushed_at_the_command_limit() -> None:
     """flush_commands_max limits the replay after a restart."""
     node = single_node(flush_commands_max=10)
     node.ask(*["INCR a"] * 9)
@@ -485,7 +485,7 @@ def test_state_is_flushed_after_large_rows_of_small_entries() -> None:
     assert node.disk.appended_bytes < 2 << 20
 
 
-def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_flushed_at_the_range_deletion_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each range slows all reads until the next flush: FLUSHDB took 50 ms after 800 others."""
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
     node = single_node()

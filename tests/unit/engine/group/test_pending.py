@@ -31,12 +31,12 @@ def test_each_waiter_gets_its_own_replies() -> None:
     add(queue, other, 0, b"c")
     batch = add(queue, one, 7, b"d")
     batch.resolve([OK, 1, 2, 3])
-    assert one.told == [(5, OK), (6, 1), (7, 3)]
-    assert other.told == [(0, 2)]
+    assert one.notifications == [(5, OK), (6, 1), (7, 3)]
+    assert other.notifications == [(0, 2)]
     assert batch.is_answered
 
 
-def test_who_sent_in_pieces_is_told_once() -> None:
+def test_a_client_that_sent_several_chunks_is_notified_once() -> None:
     """PendingBatch.add: a long pipeline arrives in chunks of 64; each notification costs a system call."""
     queue = new_queue()
     one, other = Sink(), Sink()
@@ -46,11 +46,11 @@ def test_who_sent_in_pieces_is_told_once() -> None:
     batch = add(queue, one, 4, b"e")  # number 3 belongs to a read
     assert [(first_seq, count) for _, first_seq, count in batch.waiters] == [(0, 3), (7, 1), (4, 1)]
     batch.resolve([OK, 1, 2, 3, 4])
-    assert one.told == [(0, OK), (1, 1), (2, 2), (4, 4)]
-    assert other.told == [(7, 3)]
+    assert one.notifications == [(0, OK), (1, 1), (2, 2), (4, 4)]
+    assert other.notifications == [(7, 3)]
 
 
-def test_a_refused_batch_names_each_waiters_own_commands() -> None:
+def test_a_rejected_batch_names_each_waiters_own_commands() -> None:
     """PendingBatch.reject: also for commands of several databases."""
     queue = new_queue()
     one, other = Sink(), Sink()
@@ -59,8 +59,8 @@ def test_a_refused_batch_names_each_waiters_own_commands() -> None:
     batch = add(queue, one, 1, b"d")
     assert [run.context for run in batch.sub_batches] == [0, 1, 0]
     batch.reject()
-    assert one.told == [(0, "refused", b"a"), (1, "refused", b"d")]
-    assert other.told == [(0, "refused", b"b"), (1, "refused", b"c")]
+    assert one.notifications == [(0, "refused", b"a"), (1, "refused", b"d")]
+    assert other.notifications == [(0, "refused", b"b"), (1, "refused", b"c")]
 
 
 def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
@@ -68,16 +68,16 @@ def test_the_outcome_of_each_command_in_a_lost_batch_is_unknown() -> None:
     sink = Sink()
     batch = add(queue, sink, 3, b"a", b"b")
     batch.time_out()
-    assert sink.told == [(3, "unknown"), (4, "unknown")]
+    assert sink.notifications == [(3, "unknown"), (4, "unknown")]
 
 
-def test_a_batch_counts_as_settled_before_anybody_hears() -> None:
+def test_a_batch_is_settled_before_any_client_is_notified() -> None:
     """A client resumes as soon as it has all replies, and must not queue reads behind the batch."""
     seen: list[bool] = []
     for end in ("resolve", "time_out", "reject"):
         sink = Sink()
         batch = add(new_queue(), sink, 0, b"a")
-        sink.on_told = partial(lambda batch: seen.append(batch.is_answered), batch)
+        sink.on_notify = partial(lambda batch: seen.append(batch.is_answered), batch)
         getattr(batch, end)(*([[OK]] if end == "resolve" else []))
     assert seen == [True, True, True]
 
@@ -134,7 +134,7 @@ def test_only_its_own_entry_settles_a_proposed_batch() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_a_batch_can_be_cut_between_any_two_commands(count: int) -> None:
+def test_a_batch_can_be_split_between_any_two_commands(count: int) -> None:
     queue, one, other = new_queue(), Sink(), Sink()
     add(queue, one, 5, b"a", b"b")
     rest = add(queue, other, 0, b"c", b"d", db=1)
@@ -142,7 +142,7 @@ def test_a_batch_can_be_cut_between_any_two_commands(count: int) -> None:
     assert add(queue, one, 7, b"e") is not rest, "others would wait behind it for ever"
     assert (first.count, rest.count) == (count, 4 - count)
     first.reject()
-    assert len(one.told + other.told) == count
+    assert len(one.notifications + other.notifications) == count
     rest.reject()
-    assert one.told == [(5, "refused", b"a"), (6, "refused", b"b")]
-    assert other.told == [(0, "refused", b"c"), (1, "refused", b"d")]
+    assert one.notifications == [(5, "refused", b"a"), (6, "refused", b"b")]
+    assert other.notifications == [(0, "refused", b"c"), (1, "refused", b"d")]

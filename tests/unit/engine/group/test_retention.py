@@ -145,7 +145,7 @@ def test_a_leader_keeps_entries_for_a_slow_follower_but_not_for_a_dead_one() -> 
     assert leader.engine.retention.first_index > stored_index + 1
 
 
-def test_all_that_is_durable_goes_when_asked_for() -> None:
+def test_manual_compaction_drops_all_flushed_entries() -> None:
     """RAFT COMPACT."""
     group = Group()
     group.flush_at(5)
@@ -155,7 +155,7 @@ def test_all_that_is_durable_goes_when_asked_for() -> None:
     assert group.entries.compactions == [5, 8]
 
 
-def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
+def test_a_larger_tail_takes_effect_at_the_next_flush() -> None:
     """CONFIG SET log-tail-bytes."""
     group = Group()
     group.flush_at(20)
@@ -163,7 +163,7 @@ def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
     assert group.flush_at(60) == []
 
 
-def test_a_hold_too_many_ends_the_oldest() -> None:
+def test_exceeding_the_hold_limit_releases_the_oldest() -> None:
     holds = Group().retention.holds
     for first in range(1, HOLDS_MAX + 2):
         holds.hold(b"%d" % first, first)
@@ -233,7 +233,7 @@ def test_held_entries_stay_until_the_slowest_agent_has_them_or_its_hold_expires(
     assert group.pass_second() == [80]
 
 
-def test_all_readers_yield_to_the_free_space() -> None:
+def test_free_space_takes_precedence_over_all_readers() -> None:
     group = Group()
     group.state_bytes = 1 << 30
     group.matched_index = group.replicated_index = group.snapshot_index = 0

@@ -16,7 +16,7 @@ def sent_together(node: Node, *requests: tuple[Client, str]) -> list[bytes]:
     return [client.take() for client, _ in requests]
 
 
-def test_readers_of_one_iteration_are_told_their_own_keys() -> None:
+def test_readers_of_one_iteration_get_their_own_values() -> None:
     """redis GET: several keys and pipelines, missing keys, and other commands in between."""
     node = single_node()
     node.ask("SET a 1", "SET b 22")
@@ -42,7 +42,7 @@ def test_readers_of_one_iteration_keep_their_protocols_and_databases() -> None:
     assert asked == [b"$4\r\nzero\r\n", b"$4\r\nfive\r\n", b"_\r\n", b"$-1\r\n"]
 
 
-def test_a_reader_that_is_gone_leaves_the_others_their_replies() -> None:
+def test_a_disconnected_reader_does_not_affect_other_replies() -> None:
     """The connection is closed between its request and the end of the iteration."""
     node = single_node()
     node.ask("SET a 1")
@@ -55,7 +55,7 @@ def test_a_reader_that_is_gone_leaves_the_others_their_replies() -> None:
     assert goes.take() == b""
 
 
-def test_a_read_that_was_silenced_is_counted_and_not_sent() -> None:
+def test_a_suppressed_reply_is_counted_and_not_sent() -> None:
     """redis CLIENT REPLY SKIP and OFF, if the read is answered together with others."""
     node = single_node()
     node.ask("SET a 1")
@@ -73,17 +73,17 @@ def test_a_key_that_is_expired_keeps_only_its_own_reader_waiting() -> None:
     """redis EXPIRE: the key has expired by the reader's clock, but not by log time."""
     node = single_node()
     node.ask("SET a 1 PX 50", "SET b 2")
-    waits, goes_on = node.connect(), node.connect()
+    waits, proceeds = node.connect(), node.connect()
     node.clock.advance(50)
     waits.send("GET a")
-    goes_on.send("GET b")
+    proceeds.send("GET b")
     node.cluster.iterate()
-    assert (waits.take(), goes_on.take()) == (b"", b"$1\r\n2\r\n")
+    assert (waits.take(), proceeds.take()) == (b"", b"$1\r\n2\r\n")
     node.cluster.settle()
     assert waits.take() == b"$-1\r\n"
 
 
-def test_a_client_that_has_ended_its_side_is_closed_behind_its_last_read() -> None:
+def test_a_half_closed_client_is_closed_after_its_last_read() -> None:
     """A half-closed connection gets its pending replies."""
     node = single_node()
     node.ask("SET a 1")
@@ -95,7 +95,7 @@ def test_a_client_that_has_ended_its_side_is_closed_behind_its_last_read() -> No
     assert client.is_closed
 
 
-def test_garbage_behind_a_read_is_answered_though_the_client_has_ended() -> None:
+def test_a_half_closed_client_gets_the_protocol_error_after_its_read() -> None:
     """redis setProtocolError: the last reply is the error, after all pending ones."""
     node = single_node()
     node.ask("SET a 1", "GET a")

@@ -43,7 +43,7 @@ def test_an_idle_node_ticks_five_times_a_second() -> None:
     assert [node.ticks_count for node in cluster.nodes.values()] == [count + 5 for count in before]
 
 
-def test_idle_time_is_no_delay_of_the_event_loop() -> None:
+def test_idle_time_does_not_count_as_event_loop_lag() -> None:
     """Otherwise deadlines would barely advance, and a leader would overlook unresponsive followers."""
     node = single_node()
     before_ns = node.group.deadline_clock.now_ns - node.group._ticked_ns

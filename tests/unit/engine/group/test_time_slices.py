@@ -83,7 +83,7 @@ def test_pipelines_of_all_nodes_alternate() -> None:
 
 
 @at_any_node
-def test_a_pipeline_of_large_values_leaves_room_in_the_queue(node_id: int) -> None:
+def test_a_pipeline_of_large_values_leaves_space_in_the_queue(node_id: int) -> None:
     cluster = with_slow_scripts(uncommitted_bytes_max=1 << 20)
     loader = cluster[node_id].connect_standalone()
     other = cluster[node_id].connect_standalone()
@@ -256,7 +256,7 @@ def count_parked_sources(cluster: Cluster) -> int:
 @pytest.mark.sampled
 @pytest.mark.parametrize("script_ms", [80, 2000])
 @pytest.mark.parametrize("how", ["dead", "restarted", "restarted and writing"])
-def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:
+def test_writes_stop_when_their_follower_fails(how: str, script_ms: int) -> None:
     cluster = with_slow_scripts(script_ms)
     begin_pushes(cluster)
     if how == "dead":
@@ -294,7 +294,7 @@ def test_the_writes_of_a_waiting_follower_are_never_parked(script_ms: int) -> No
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("leader_id", [1, 3])
-def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
+def test_writes_resume_when_their_follower_returns(leader_id: int) -> None:
     cluster = with_slow_scripts(80)
     client = begin_pushes(cluster)
     cluster.isolate(2)
@@ -309,7 +309,7 @@ def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("cut_ms", "parked_count"), [(3000, 1), (6000, 0)])
-def test_writes_that_their_follower_has_given_up_do_not_go_on(cut_ms: int, parked_count: int) -> None:
+def test_writes_abandoned_by_their_follower_do_not_resume(cut_ms: int, parked_count: int) -> None:
     cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500)
     client = begin_pushes(cluster)
     cluster.isolate(2)

@@ -32,7 +32,7 @@ class Guarded:
         return faults
 
 
-def test_a_clock_that_goes_right_is_trusted() -> None:
+def test_an_accurate_clock_is_trusted() -> None:
     """Even if the checks are far apart, because a process can be stopped."""
     clocks = Guarded()
     assert clocks.run(10) == set()
@@ -42,7 +42,7 @@ def test_a_clock_that_goes_right_is_trusted() -> None:
 
 
 @pytest.mark.parametrize("jump_ms", [25, 60_000, -15, -25, -900])
-def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
+def test_a_jump_is_detected_at_the_next_check(jump_ms: int) -> None:
     """In both directions. A machine that sleeps causes the same fault."""
     clocks = Guarded()
     clocks.run(1)
@@ -52,7 +52,7 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
 
 
 @pytest.mark.parametrize("drift_percent", [1, 5, 50])
-def test_the_longest_idle_period_hides_no_jump_and_invents_none(drift_percent: int) -> None:
+def test_the_longest_idle_period_causes_no_missed_or_false_jump(drift_percent: int) -> None:
     """The clock drifts as far as is tolerated, and the reference lags by its whole error."""
     clocks = Guarded(drift_percent)
     idle_ns = clocks.guard.check_due_ns - clocks.clock.ns
@@ -65,13 +65,13 @@ def test_the_longest_idle_period_hides_no_jump_and_invents_none(drift_percent: i
 
 
 @pytest.mark.parametrize("rate", [1.05, 0.95, 2.0, 0.5])
-def test_a_wrong_rate_is_noticed(rate: float) -> None:
+def test_a_wrong_rate_is_detected(rate: float) -> None:
     """More than half of the allowed difference between two nodes."""
     assert Guarded().run(5, rate=rate) == {Fault.RATE}
 
 
 @pytest.mark.parametrize("rate", [1.0005, 0.9995, 1.02, 0.98])
-def test_a_rate_within_the_tolerance_is_none_of_its_business(rate: float) -> None:
+def test_a_rate_within_the_tolerance_is_ignored(rate: float) -> None:
     """clock_drift_percent 5. NTP changes the rate by at most 500 ppm."""
     assert Guarded().run(30, rate=rate) == set()
 
@@ -92,7 +92,7 @@ def test_a_clock_is_trusted_again_after_a_while() -> None:
     assert clocks.guard.faults_count == 1
 
 
-def test_a_clock_that_goes_far_back_ends_the_node() -> None:
+def test_a_large_backward_jump_stops_the_node() -> None:
     """All timers and deadlines would be late by this time."""
     clocks = Guarded()
     clocks.run(1)
@@ -101,7 +101,7 @@ def test_a_clock_that_goes_far_back_ends_the_node() -> None:
         clocks.guard.check()
 
 
-def test_an_interrupted_look_tells_nothing() -> None:
+def test_an_interrupted_check_is_ignored() -> None:
     """The process was stopped between two readings."""
     clocks = Guarded()
     clocks.run(1)
@@ -118,7 +118,7 @@ def test_an_interrupted_look_tells_nothing() -> None:
     assert clocks.run(5) == set()
 
 
-def test_an_interrupted_look_is_repeated_at_once() -> None:
+def test_an_interrupted_check_is_retried_immediately() -> None:
     """The previous check may predate an idle period."""
     clock = DrivenClock()
     pauses_ms = [0, 500, 0]

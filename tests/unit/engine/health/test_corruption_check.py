@@ -78,7 +78,7 @@ def put(cluster: Cluster, node_id: int, row_key: bytes, row: bytes | None = b"wr
     rows.write({row_key: row}, (), rows.applied)
 
 
-def test_a_node_that_refuses_the_leader_is_not_compared(
+def test_a_node_that_rejects_the_leader_is_not_compared(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other two may be clones, which have written other data at the same index."""
@@ -137,23 +137,23 @@ def test_only_the_pass_that_confirms_a_suspect_is_fast(
     assert not next_pass(cluster, ms_max=2000).is_urgent
 
 
-def verdict_against_node_1(cluster_id: bytes) -> Comparison:
+def result_blaming_node_1(cluster_id: bytes) -> Comparison:
     wrong = frozenset({1})
     return Comparison(
         cluster_id, mismatched=wrong, suspects=wrong, verified=frozenset({2, 3}), snapshot_indexes={1: 0}
     )
 
 
-def test_a_resynced_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -> None:
-    verdict = verdict_against_node_1(cluster.cluster_id)
+def test_a_resynced_node_ignores_the_check_result_in_its_snapshot(cluster: Cluster) -> None:
+    check_result = result_blaming_node_1(cluster.cluster_id)
     cluster[1].disk.directory.installed = EntryId(1, 2)
-    cluster[1].executor.digest_to_compare = digests.PendingDigest(verdict)
+    cluster[1].executor.digest_to_compare = digests.PendingDigest(check_result)
     assert next_pass(cluster).verified == {1, 2, 3}
 
 
 def test_the_results_of_another_cluster_are_ignored(cluster: Cluster) -> None:
     """A backup contains them."""
-    restored = verdict_against_node_1(b"other")
+    restored = result_blaming_node_1(b"other")
     cluster[1].executor.digest_to_compare = digests.PendingDigest(restored)
     assert next_pass(cluster).verified == {1, 2, 3}
 
@@ -182,7 +182,7 @@ def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
     assert next_pass(cluster).verified == {1, 3}
 
 
-def test_a_digest_takes_a_hundredth_of_the_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_digest_takes_one_percent_of_the_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients must not notice the comparison."""
     monkeypatch.setattr(digests, "_RANGE_ROWS", 1000)
     node = cluster[2]

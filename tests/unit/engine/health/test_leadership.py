@@ -19,7 +19,7 @@ def stalled_store(node: Node, is_on: bool) -> None:
     node.rows.is_stalled = is_on
 
 
-def short_disk(node: Node, is_on: bool) -> None:
+def low_disk(node: Node, is_on: bool) -> None:
     fill(node, free_mb=200 if is_on else 10_000)
 
 
@@ -28,7 +28,7 @@ def full_disk(node: Node, is_on: bool) -> None:
 
 
 Fault = Callable[[Node, bool], None]
-FAULTS = [stalled_disk, stalled_store, short_disk, full_disk]
+FAULTS = [stalled_disk, stalled_store, low_disk, full_disk]
 
 
 def term_of(cluster: Cluster) -> int:
@@ -49,7 +49,7 @@ def test_a_fault_of_the_leader_alone_moves_leadership_once(fault: Fault) -> None
 @pytest.mark.parametrize("duration_ms", [2100, 5000])
 @pytest.mark.parametrize("is_idle", [False, True], ids=["working", "idle"])
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_shared_fault_changes_no_leader(fault: Fault, is_idle: bool, duration_ms: int) -> None:
+def test_a_shared_fault_causes_no_leader_change(fault: Fault, is_idle: bool, duration_ms: int) -> None:
     """The leader recovers last. Idle followers stored the last write just before the fault."""
     cluster = three_nodes()
     leader, *followers = cluster.nodes.values()
@@ -83,7 +83,7 @@ def test_a_stalled_leader_keeps_serving_reads_if_no_quorum_could_vote(is_down: b
     assert (term_of(cluster), cluster[1].ask("GET a")) == (1, [None])
 
 
-def test_a_full_disk_that_the_leader_notices_first_changes_no_leader() -> None:
+def test_a_full_disk_that_the_leader_notices_first_causes_no_leader_change() -> None:
     cluster = three_nodes()
     fill(*cluster.nodes.values(), free_mb=10)
     cluster[1].engine.disks.space.sample()
@@ -92,7 +92,7 @@ def test_a_full_disk_that_the_leader_notices_first_changes_no_leader() -> None:
 
 
 @pytest.mark.slow
-def test_a_backlog_on_all_nodes_changes_no_leader() -> None:
+def test_a_backlog_on_all_nodes_causes_no_leader_change() -> None:
     cluster = three_nodes()
     for node in cluster.nodes.values():
         stalled_store(node, True)
@@ -131,7 +131,7 @@ def starve(cluster: Cluster, node_ids: Container[int], *, used_ms: int = 10, tic
     [((1,), 10, 2), ((1, 2), 10, 3), ((1, 2, 3), 10, 1), ((1,), 50, 1)],
     ids=["leader", "majority", "all", "busy"],
 )
-def test_a_starved_leader_yields_only_to_a_follower_that_is_not(
+def test_a_starved_leader_yields_only_to_a_healthy_follower(
     node_ids: tuple[int, ...], used_ms: int, leader_id: int
 ) -> None:
     cluster = three_nodes()
@@ -155,7 +155,7 @@ def test_followers_do_not_probe_their_cpus_after_a_short_delay_of_the_leader() -
 
 
 @pytest.mark.slow
-def test_leadership_does_not_go_round_if_each_leader_starves() -> None:
+def test_leadership_does_not_flap_if_each_leader_starves() -> None:
     """As if all disks read slowly: only the leader runs commands."""
     cluster = three_nodes()
     for _ in range(400):
@@ -163,7 +163,7 @@ def test_leadership_does_not_go_round_if_each_leader_starves() -> None:
     assert term_of(cluster) == 3
 
 
-def test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader() -> None:
+def test_a_cpu_quota_that_idle_followers_do_not_reach_causes_no_leader_change() -> None:
     cluster = three_nodes()
     for node in cluster.nodes.values():
         node.clock.spin_wait_ms = 1500

@@ -106,11 +106,11 @@ def lead_one_term_twice(new_count: int) -> Cluster:
     return cluster
 
 
-def test_two_leaders_of_one_term_are_noticed() -> None:
+def test_two_leaders_of_one_term_are_detected() -> None:
     require_that_node_1_stops_and_keeps_its_log(lead_one_term_twice(new_count=10))
 
 
-def test_two_leaders_of_one_term_are_noticed_in_a_later_term() -> None:
+def test_two_leaders_of_one_term_are_detected_in_a_later_term() -> None:
     cluster = lead_one_term_twice(new_count=10)
     cluster.elect(3 if cluster[2].group.is_leader else 2)
     require_that_node_1_stops_and_keeps_its_log(cluster)

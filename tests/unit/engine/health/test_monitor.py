@@ -16,7 +16,7 @@ from tests.unit.engine.health.disks import MB, fill
 # -- disks that hang -----------------------------------------------------------------------------
 
 
-def test_a_leader_whose_disk_hangs_gives_leadership_away_without_an_fsync() -> None:
+def test_a_leader_whose_disk_hangs_transfers_leadership_without_an_fsync() -> None:
     """After disk_stall_ms, and half a second in which the followers sync. Its proposals are not lost."""
     cluster = three_nodes(disk_stall_ms=1_000)
     old = cluster[1]
@@ -48,7 +48,7 @@ def test_a_node_whose_disk_hangs_is_not_made_leader() -> None:
     assert cluster[1].ask("SET b 1") == [b"OK"]
 
 
-def test_a_node_whose_disk_is_well_again_may_lead() -> None:
+def test_a_node_whose_disk_has_recovered_can_become_leader() -> None:
     """After the disk has worked for as long as an fsync may take."""
     cluster = three_nodes(disk_stall_ms=500)
     cluster[1].disk.is_slow = True
@@ -60,7 +60,7 @@ def test_a_node_whose_disk_is_well_again_may_lead() -> None:
     assert info(cluster, 1, "persistence")["disk_stalls"] == "1"
 
 
-def test_a_node_alone_leads_on() -> None:
+def test_a_single_node_remains_leader() -> None:
     """There is no other candidate."""
     node = single_node(disk_stall_ms=500)
     node.disk.is_slow = True
@@ -73,7 +73,7 @@ def test_a_node_alone_leads_on() -> None:
     assert client.replies() == [b"OK"]
 
 
-def test_a_leader_that_is_to_leave_has_a_peer_though_one_voter_alone_will_be_left() -> None:
+def test_a_leader_being_removed_counts_the_last_remaining_voter_as_a_peer() -> None:
     """It steps down if its disk hangs, like any other leader, and transfers leadership before it leaves."""
     cluster = Cluster(2)
     leader = cluster.elect(1)
@@ -107,7 +107,7 @@ def serving_node(cluster: Cluster) -> Node:
 
 
 @pytest.mark.slow
-def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
+def test_a_new_leader_with_a_backlog_yields_until_it_has_caught_up() -> None:
     """A restarted node won an election, and made the cluster unavailable during 95 s of replay."""
     cluster = lagging_cluster(2)
     first_term = cluster[1].core.current_term
@@ -123,7 +123,7 @@ def test_a_new_leader_with_a_backlog_makes_way_until_it_has_caught_up() -> None:
     assert cluster.elect(2).ask("GET a") == [b"3"]
 
 
-def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
+def test_a_node_with_a_backlog_and_the_latest_log_replicates_it() -> None:
     """No other node can win before that."""
     cluster = lagging_cluster(2)
     cluster.cut |= {(1, 3), (3, 1)}
@@ -134,7 +134,7 @@ def test_a_node_with_a_backlog_and_the_newest_log_passes_its_log_on() -> None:
     assert cluster[3].ask("GET a") == [b"3"]
 
 
-def test_a_node_with_a_backlog_leads_again_if_no_other_can_win() -> None:
+def test_a_node_with_a_backlog_is_reelected_if_no_other_can_win() -> None:
     """It alone had the latest entry, and the cluster waited 88 s for it to catch up."""
     cluster = lagging_cluster(2)
     cluster[1].group.transfer_to(2)
@@ -161,7 +161,7 @@ def test_a_node_that_returns_takes_over_from_two_with_a_backlog() -> None:
 
 
 @pytest.mark.slow
-def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_leads() -> None:
+def test_if_all_nodes_have_a_backlog_the_first_to_catch_up_becomes_leader() -> None:
     cluster = lagging_cluster(1, 2, 3)
     assert cluster[1].group.is_leader, "a leader that serves keeps its role"
     cluster[1].group.transfer_to(2)
@@ -177,7 +177,7 @@ def lose_state(node: Node) -> None:
     node.tick()
 
 
-def test_a_leader_without_a_state_transfers_leadership_at_once_to_a_node_that_has_one() -> None:
+def test_a_leader_without_a_state_transfers_leadership_immediately_to_a_node_that_has_one() -> None:
     cluster = three_nodes()
     lose_state(cluster[2])
     cluster.run(200)
@@ -197,7 +197,9 @@ def test_a_transfer_to_a_node_without_a_state_delays_writes_for_one_tick() -> No
 
 
 @pytest.mark.parametrize(("is_alone_with_entry", "term"), [(False, 2), (True, 3)])
-def test_a_node_without_a_state_leads_only_to_pass_on_entries(is_alone_with_entry: bool, term: int) -> None:
+def test_a_node_without_a_state_becomes_leader_only_to_replicate_entries(
+    is_alone_with_entry: bool, term: int
+) -> None:
     cluster = three_nodes()
     lose_state(cluster[2])
     if is_alone_with_entry:
@@ -211,7 +213,7 @@ def test_a_node_without_a_state_leads_only_to_pass_on_entries(is_alone_with_entr
 # -- disks that fill up --------------------------------------------------------------------------
 
 
-def test_a_node_alone_refuses_all_writes_when_its_disk_is_full() -> None:
+def test_a_single_node_rejects_all_writes_when_its_disk_is_full() -> None:
     """redis MISCONF: deletions are rejected as well. Reads continue, and expired keys are still removed."""
     node = single_node()
     node.ask("SET a 1", "SET b 1 PX 3000")
@@ -240,7 +242,7 @@ def test_the_floor_can_be_lowered_while_the_node_runs() -> None:
     assert node.ask("SET a 2") == [b"OK"]
 
 
-def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> None:
+def test_a_leader_low_on_space_transfers_leadership_to_a_member_with_space() -> None:
     """It continues as a follower. No write is rejected."""
     cluster = three_nodes()
     fill(cluster[1], cluster[2])
@@ -249,7 +251,7 @@ def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> 
     assert info(cluster, 1, "raft")["raft_disk"] == "low"
 
 
-def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_snapshot() -> None:
+def test_a_leader_low_on_space_does_not_transfer_to_a_member_that_needs_a_snapshot() -> None:
     """That member could not take over, but a transfer was attempted every ten seconds."""
     cluster = three_nodes(log_cache_bytes_max=0)
     cluster.isolate(3)
@@ -267,7 +269,7 @@ def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_s
     cluster.run_until(lambda: cluster.leader is cluster[3], ms_max=15_000)
 
 
-def test_writes_go_on_while_a_majority_has_room() -> None:
+def test_writes_continue_while_a_majority_has_space() -> None:
     """One full disk of three does not stop the cluster."""
     cluster = three_nodes()
     fill(cluster[1])
@@ -280,7 +282,7 @@ def test_writes_go_on_while_a_majority_has_room() -> None:
     assert leader.ask("SET a 2") == [b"OK"]
 
 
-def test_a_leader_refuses_writes_when_a_majority_is_short() -> None:
+def test_a_leader_rejects_writes_when_a_majority_is_low_on_space() -> None:
     """Its own disk has space, but the others would stop, and then there would be no reads."""
     cluster = three_nodes()
     fill(cluster[2], cluster[3])
@@ -302,7 +304,7 @@ def add_learner(cluster: Cluster, port: int = 7004) -> None:
     cluster.run_until(lambda: len(cluster.nodes) > node_count)
 
 
-def test_a_learner_with_room_does_not_take_over_from_a_leader_that_is_short() -> None:
+def test_a_learner_with_space_does_not_take_over_from_a_leader_that_is_low_on_space() -> None:
     """A learner cannot become leader, so writes are rejected as if no node had space."""
     for cluster in (single_node().cluster, three_nodes()):
         voters = list(cluster.nodes.values())
@@ -315,7 +317,7 @@ def test_a_learner_with_room_does_not_take_over_from_a_leader_that_is_short() ->
         assert str(refusal).startswith("MISCONF ")
 
 
-def test_learners_with_room_are_none_of_the_majority_that_has_some() -> None:
+def test_learners_do_not_count_toward_the_quorum_with_space() -> None:
     """Every write goes to the disks of the voters."""
     cluster = three_nodes()
     add_learner(cluster, 7004)
@@ -327,7 +329,7 @@ def test_learners_with_room_are_none_of_the_majority_that_has_some() -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_is_down_counts_as_without_room() -> None:
+def test_a_member_that_is_down_counts_as_out_of_space() -> None:
     """Every write would need the disk without space. If all other disks have space, it does not matter."""
     cluster = three_nodes()
     cluster.isolate(2)
@@ -340,7 +342,7 @@ def test_a_member_that_is_down_counts_as_without_room() -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_short_everywhere_keeps_its_leader_and_its_reads() -> None:
+def test_a_cluster_that_is_low_on_space_everywhere_keeps_its_leader_and_its_reads() -> None:
     """Disks with the same log fill up at the same time."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -356,7 +358,7 @@ def test_a_cluster_that_is_short_everywhere_keeps_its_leader_and_its_reads() -> 
     assert leader.core.current_term == term
 
 
-def test_a_follower_that_is_short_refuses_what_its_clients_would_have_passed_on() -> None:
+def test_a_follower_low_on_space_rejects_writes_instead_of_forwarding_them() -> None:
     """standalone_port: the error is definite, whatever the leader would have replied."""
     cluster = three_nodes()
     fill(*cluster.nodes.values())
@@ -384,14 +386,14 @@ def ask_standalone(node: Node, *requests: str) -> list[Any]:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
-@pytest.mark.parametrize("short_ids", [(1, 2, 3), (1, 3), (2, 3)])
-def test_deletions_are_accepted_in_their_order_while_space_is_short(
-    node_id: int, short_ids: tuple[int, ...]
+@pytest.mark.parametrize("low_ids", [(1, 2, 3), (1, 3), (2, 3)])
+def test_deletions_are_accepted_in_their_order_while_space_is_low(
+    node_id: int, low_ids: tuple[int, ...]
 ) -> None:
     """redis denyoom. With (1, 3), node 2 has space, and forwarded writes that the leader ignored."""
     cluster = three_nodes()
     ask_standalone(cluster[1], "MSET a 1 b 2 c 3", "RPUSH list x y")
-    fill(*(cluster[each] for each in short_ids))
+    fill(*(cluster[each] for each in low_ids))
     cluster.run(5_000)
     requests = ("SET a 2", "DEL a", "GET a", "INCR b", "INCR b", "GETDEL b", "LPOP list", "BLPOP list 0")
     replies = ["MISCONF", 1, None, "MISCONF", "MISCONF", b"2", b"x", [b"list", b"y"]]
@@ -399,7 +401,7 @@ def test_deletions_are_accepted_in_their_order_while_space_is_short(
     assert ask_standalone(cluster[node_id], "DBSIZE", "FLUSHALL", "DBSIZE") == [1, b"OK", 0]
 
 
-def test_a_follower_that_is_short_forwards_what_the_majority_has_room_for() -> None:
+def test_a_follower_low_on_space_forwards_writes_if_a_quorum_has_space() -> None:
     """It gets the entries in any case."""
     cluster = three_nodes()
     fill(cluster[3])
@@ -407,7 +409,7 @@ def test_a_follower_that_is_short_forwards_what_the_majority_has_room_for() -> N
     assert ask_standalone(cluster[3], "SET a 1") == [b"OK"]
 
 
-def test_a_transaction_is_refused_as_a_whole_if_one_command_adds_data() -> None:
+def test_a_transaction_is_rejected_as_a_whole_if_one_command_adds_data() -> None:
     node = single_node()
     ask_standalone(node, "MSET a 1 b 2")
     fill(node)
@@ -429,7 +431,7 @@ def test_a_script_may_delete_and_is_undone_if_it_adds_data() -> None:
     assert ask_standalone(node, "MGET a b c") == [[b"1", None, None]]
 
 
-def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
+def test_a_new_script_can_catch_the_rejection_of_its_first_write() -> None:
     """Storing the script source does not count as a write by the script."""
     node = single_node()
     ask_standalone(node, "SET a 1")
@@ -439,7 +441,7 @@ def test_a_new_script_can_catch_the_refusal_of_its_first_write() -> None:
     assert ask_standalone(node, f"EVAL {script} 1 a", "MGET a c") == [None, [None, None]]
 
 
-def test_script_load_takes_no_new_text_while_space_is_short() -> None:
+def test_script_load_rejects_new_scripts_while_space_is_low() -> None:
     """Script sources filled the space that deletions need."""
     node = single_node()
     (sha,) = ask_standalone(node, "SCRIPT LOAD return(1)")
@@ -488,7 +490,9 @@ LONG_WRITE = f"SET long {'x' * 2 * MB}"
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("node_ids", [(1,), (2, 3), (1, 2, 3)])
-def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_ids: tuple[int, ...]) -> None:
+def test_a_write_that_the_leader_or_a_majority_has_no_space_for_is_rejected(
+    node_ids: tuple[int, ...],
+) -> None:
     cluster = with_low_space(*node_ids)
     script = f"EVAL redis.call('set','a',2);redis.call('set','long',('x'):rep({2 * MB})) 0"
     for node in (cluster[1], cluster[2]):
@@ -500,7 +504,7 @@ def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_i
 
 
 @pytest.mark.slow
-def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> None:
+def test_a_follower_without_space_for_an_entry_passes_it_with_a_snapshot() -> None:
     cluster = with_low_space(3)
     assert ask_standalone(cluster[1], LONG_WRITE, "SET a 1") == [b"OK", b"OK"]
     assert ask_standalone(cluster[1], "DEL long") == [1]
@@ -510,7 +514,7 @@ def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> Non
 
 
 @pytest.mark.slow
-def test_a_follower_with_little_room_takes_the_entry_if_the_majority_needs_it() -> None:
+def test_a_follower_with_little_space_takes_the_entry_if_the_majority_needs_it() -> None:
     """The leader accepts the write before it detects that node 2 is down."""
     cluster = with_low_space(3)
     cluster.isolate(2)
@@ -541,7 +545,7 @@ def test_full_disks_elect_a_leader_that_serves_reads() -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_without_quorum_takes_no_more_than_its_bound() -> None:
+def test_a_leader_without_quorum_bounds_its_uncommitted_writes() -> None:
     """uncommitted_bytes_max: further writes get a definite error, so that memory is limited."""
     size_bytes = 1 << 20
     cluster = three_nodes(uncommitted_bytes_max=size_bytes, command_bytes_max=size_bytes)
@@ -615,7 +619,7 @@ def test_a_clock_jump_between_two_ticks_wins_no_vote() -> None:
     assert (follower.core.current_term, follower.core.leader_id) == (term, 1)
 
 
-def test_a_leader_whose_clock_goes_slow_trusts_no_lease() -> None:
+def test_a_leader_with_a_slow_clock_does_not_trust_its_lease() -> None:
     """Its lease would last longer than the promises of its followers."""
     cluster = Cluster(3)
     leader = cluster.elect(1)

@@ -108,7 +108,7 @@ def test_a_leader_with_a_slow_disk_transfers_leadership_and_no_write_fails(
     assert (cluster.term, cluster.slow_ids()) == (2, [])
 
 
-def test_equally_slow_disks_change_no_leader() -> None:
+def test_equally_slow_disks_cause_no_leader_change() -> None:
     cluster = SlowCluster()
     cluster.sync_ms = {1: 600, 2: 400, 3: 300}
     cluster.count_for(10)
@@ -126,7 +126,7 @@ def test_a_slow_leader_stays_if_every_majority_has_a_slow_disk(is_down: bool) ->
 
 
 @pytest.mark.slow
-def test_a_short_burst_of_slow_fsyncs_changes_no_leader() -> None:
+def test_a_short_burst_of_slow_fsyncs_causes_no_leader_change() -> None:
     cluster = SlowCluster()
     cluster.sync_ms = {1: 500}
     cluster.count_for(3)
@@ -135,7 +135,7 @@ def test_a_short_burst_of_slow_fsyncs_changes_no_leader() -> None:
 
 
 @pytest.mark.slow
-def test_nodes_with_different_faults_do_not_take_turns() -> None:
+def test_leadership_does_not_flap_between_nodes_with_different_faults() -> None:
     """A slow disk is the milder fault."""
     cluster = SlowCluster()
     cluster.sync_ms = {2: 200}
@@ -170,7 +170,7 @@ def test_a_leader_that_gets_no_acknowledgements_steps_down() -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_that_reaches_a_minority_hands_its_entries_over() -> None:
+def test_a_leader_that_reaches_only_a_minority_passes_on_its_entries() -> None:
     cluster = SlowCluster(5)
     cluster.narrow = {(1, 2), (1, 3), (1, 5)}
     client = cluster[1].connect()
@@ -198,7 +198,7 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_a_large_entry_that_is_still_arriving_changes_no_leader(node_id: int) -> None:
+def test_a_large_entry_that_is_still_arriving_causes_no_leader_change(node_id: int) -> None:
     """It takes eight seconds, and is sent only once."""
     cluster = SlowCluster()
     cluster.bytes_per_tick = 125
@@ -213,7 +213,7 @@ def test_a_large_entry_that_is_still_arriving_changes_no_leader(node_id: int) ->
 
 
 @pytest.mark.slow
-def test_distant_nodes_change_no_leader() -> None:
+def test_distant_nodes_cause_no_leader_change() -> None:
     cluster = SlowCluster()
     cluster.delay_ms = 150
     cluster.count_for(10)
@@ -221,7 +221,7 @@ def test_distant_nodes_change_no_leader() -> None:
 
 
 @pytest.mark.slow
-def test_fsyncs_of_seconds_are_no_stall_if_the_operator_allows_them() -> None:
+def test_fsyncs_of_seconds_are_not_a_stall_if_the_operator_allows_them() -> None:
     cluster = SlowCluster()
     for node in cluster.nodes.values():
         node.set(disk_stall_ms=0)
@@ -235,7 +235,7 @@ def test_fsyncs_of_seconds_are_no_stall_if_the_operator_allows_them() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("busy_ids", [(1,), (2, 3)])
-def test_long_commands_change_no_leader(busy_ids: tuple[int, ...]) -> None:
+def test_long_commands_cause_no_leader_change(busy_ids: tuple[int, ...]) -> None:
     """An entry is uncommitted for all that time."""
     cluster = SlowCluster()
     cluster.delay_ms = 30
@@ -255,7 +255,7 @@ def test_long_commands_change_no_leader(busy_ids: tuple[int, ...]) -> None:
 
 
 @pytest.mark.slow
-def test_late_replies_are_no_clock_skew(caplog: pytest.LogCaptureFixture) -> None:
+def test_late_replies_are_not_clock_skew(caplog: pytest.LogCaptureFixture) -> None:
     cluster = SlowCluster()
     while cluster.delay_ms < 1200:  # gradually, so that no node misses a heartbeat
         cluster.delay_ms += 50
@@ -288,7 +288,7 @@ def test_a_write_at_a_full_leader_waits_and_is_redirected() -> None:
     assert [str(reply) for reply in client.replies()] == ["MOVED 15495 127.0.0.1:7002"]
 
 
-def test_a_full_leader_refuses_writes_if_its_transfer_fails() -> None:
+def test_a_full_leader_rejects_writes_if_its_transfer_fails() -> None:
     cluster = SlowCluster()
     cluster.narrow = {(1, 2)}
     cluster[1].ask(LARGE_WRITE)

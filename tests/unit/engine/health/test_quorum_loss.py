@@ -27,7 +27,9 @@ def lines(caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:
     ]
 
 
-def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_election_names_the_unresponsive_leader(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     heard_ns = cluster[2].group.transitions.heard_ns[1]
     cluster[1].is_stopped = cluster[3].is_stopped = True
     while not caplog.records:
@@ -40,7 +42,7 @@ def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.Lo
     assert vars(caplog.records[0])["no_contact_ms"] == no_contact_ms
 
 
-def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_transfer_logs_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.elect(2)
     assert set(lines(caplog, "election", "step_down", "leader")) == {
         "INFO node 1 is transferring leadership: became candidate in term 2",
@@ -52,7 +54,7 @@ def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.slow
-def test_no_majority_is_repeated_calmly_until_it_is_back(
+def test_quorum_loss_is_logged_at_intervals_until_quorum_is_restored(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster[2].is_stopped = cluster[3].is_stopped = True
@@ -71,7 +73,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
 
 
 @pytest.mark.slow
-def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_follower_only_names_the_unresponsive_voters(caplog: pytest.LogCaptureFixture) -> None:
     """Nodes 4 and 5 exchanged no messages before the election."""
     cluster = Cluster(5)
     cluster.elect(1)
@@ -81,14 +83,14 @@ def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogC
     assert [(error["event"], error["missing"]) for error in errors] == [("no_quorum", [1, 2, 3])] * 2
 
 
-def test_a_failover_is_no_error(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failover_logs_no_error(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster[1].is_stopped = True
     cluster.run_seconds(8)
     assert lines(caplog, "no_quorum", "no_leader", "quorum_restored") == []
 
 
 @pytest.mark.slow
-def test_nobody_is_called_missing_if_no_node_may_lead(
+def test_no_voter_is_reported_missing_if_no_node_can_become_leader(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     for node in cluster.nodes.values():
@@ -119,7 +121,7 @@ def test_a_joint_membership_needs_both_majorities() -> None:
     assert [joint.has_majority_without(absent) for absent in absences] == [True, False, False]
 
 
-def test_only_nodes_that_are_heard_count_as_replicas(cluster: Cluster) -> None:
+def test_only_active_nodes_count_as_replicas(cluster: Cluster) -> None:
     """redis INFO replication, ROLE. The connections to a frozen process stay open."""
 
     def replicas_of(node_id: int) -> list[int]:

@@ -42,7 +42,7 @@ def test_an_fsync_that_takes_too_long_is_a_stall() -> None:
     assert disk.watch.stalls_count == 1
 
 
-def test_many_short_fsyncs_are_none() -> None:
+def test_many_short_fsyncs_are_not_a_stall() -> None:
     """Each fsync counts separately."""
     disk = Watched()
     for _ in range(10):
@@ -52,7 +52,7 @@ def test_many_short_fsyncs_are_none() -> None:
     assert not disk.run(1_000)
 
 
-def test_a_stall_is_over_after_a_calm_time() -> None:
+def test_a_stall_ends_after_a_recovery_period() -> None:
     """Not at the end of the fsync, because the next one will probably hang as well."""
     disk = Watched()
     disk.begin()
@@ -74,7 +74,7 @@ def test_a_disk_that_hangs_again_stays_stalled() -> None:
     assert disk.watch.stalls_count == 1
 
 
-def test_a_process_that_stood_still_saw_nothing_hang() -> None:
+def test_a_process_pause_is_not_a_stall() -> None:
     """SIGSTOP, or a machine that sleeps, during an fsync."""
     disk = Watched()
     disk.begin()
@@ -83,7 +83,7 @@ def test_a_process_that_stood_still_saw_nothing_hang() -> None:
     assert not disk.run(300)
 
 
-def test_ordinary_fsyncs_are_no_stall_whatever_the_setting() -> None:
+def test_ordinary_fsyncs_are_not_a_stall_whatever_the_setting() -> None:
     """disk_stall_ms 10, with fsyncs of 20 ms on all nodes, caused constant leader changes."""
     disk = Watched(10)
     disk.begin()
@@ -91,7 +91,7 @@ def test_ordinary_fsyncs_are_no_stall_whatever_the_setting() -> None:
     assert disk.run(20)
 
 
-def test_it_can_be_turned_off() -> None:
+def test_stall_detection_can_be_disabled() -> None:
     """disk_stall_ms 0"""
     disk = Watched(0)
     disk.begin()

@@ -125,7 +125,7 @@ def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> 
         "with a watchdog that hangs",
     ],
 )
-def test_a_process_lives(script: str) -> None:
+def test_a_healthy_process_is_not_killed(script: str) -> None:
     """`close` ends the watchdog, and waits for it."""
     end = "\ndog.close()\ndog.close()\ntry:\n    os.wait()\nexcept ChildProcessError:\n    print('alone')"
     done = run(script + end)
@@ -167,19 +167,19 @@ ACTIVITIES = {
         ("is stopped", False, 1000, ""),
     ],
 )
-def test_what_the_thread_does_decides_when_it_is_killed(
+def test_thread_activity_determines_when_the_process_is_killed(
     activity: str, is_busy: bool, seconds: int, setting: str
 ) -> None:
     state, *growths = ACTIVITIES[activity]
-    silence, config = Stall(ThreadUsage(state, 0, 0, 0)), ServerConfig()
+    stall, config = Stall(ThreadUsage(state, 0, 0, 0)), ServerConfig()
     for count in range(1, seconds + 1):
-        assert silence.exceeded_setting(config) == ""
-        silence.add(ThreadUsage(state, *(count * growth for growth in growths)), SECOND)
-        assert silence.is_busy is is_busy
-    assert silence.exceeded_setting(config) == setting
+        assert stall.exceeded_setting(config) == ""
+        stall.add(ThreadUsage(state, *(count * growth for growth in growths)), SECOND)
+        assert stall.is_busy is is_busy
+    assert stall.exceeded_setting(config) == setting
 
 
-def test_the_kernel_tells_what_a_process_does() -> None:
+def test_process_activity_is_read_from_the_kernel() -> None:
     """proc(5): stopped, or waiting for something else."""
     script = "import os, signal; os.kill(os.getpid(), signal.SIGSTOP); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as child:

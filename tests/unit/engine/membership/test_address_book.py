@@ -34,20 +34,20 @@ def membership_of(*members: Member) -> Membership:
     return initial_membership(ids, {each.node_id: encode_address(each, b"") for each in members})
 
 
-def test_a_place_comes_back_as_it_was() -> None:
+def test_an_address_round_trips() -> None:
     place = encode_address(JOINING_NODE, b"n" * 16)
     assert decode_address(4, place) == JOINING_NODE
     assert nonce_in(place) == b"n" * 16
 
 
 @pytest.mark.parametrize("address", [b"", b"\xff", b"\x93\x01\x02\x03"])
-def test_what_is_no_place_is_unknown_and_not_an_error(address: bytes) -> None:
+def test_an_undecodable_address_is_unknown_and_not_an_error(address: bytes) -> None:
     """A later release may use another format."""
     assert decode_address(4, address) is None
     assert nonce_in(address) == b""
 
 
-def test_initial_members_are_reached_as_the_settings_say_until_the_log_says_more() -> None:
+def test_configured_addresses_apply_until_the_log_overrides_them() -> None:
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
     assert address_book.members == (ONE, TWO, THREE)
     assert address_book.unrecorded() == [ONE, TWO, THREE]
@@ -61,14 +61,14 @@ def test_initial_members_are_reached_as_the_settings_say_until_the_log_says_more
     assert address_book.unrecorded() == [THREE]
 
 
-def test_a_node_shows_its_own_address_as_its_settings_have_it() -> None:
+def test_a_node_shows_its_own_configured_address() -> None:
     """Its settings take precedence over the log."""
     old = Member(1, "127.0.0.1", 6001)
     address_book, _ = address_book_of(membership_of(old, TWO, THREE))
     assert address_book.members[0] == ONE
 
 
-def test_a_peer_is_dialed_at_each_of_its_addresses_in_turn() -> None:
+def test_the_addresses_of_a_peer_are_dialed_round_robin() -> None:
     """It has announced the first one, and the log has the second."""
     address_book, _ = address_book_of(membership_of(ONE, Member(2, "10.0.0.2", 7002), THREE))
     address_book.note_peer_address(2, ("10.0.0.9", 17002))
@@ -106,7 +106,7 @@ def test_a_move_to_a_free_address_changes_one_member() -> None:
         (Member(2, "127.0.0.1", 7008, peer_port=7003), Member(3, "127.0.0.1", 17002, peer_port=17003)),
     ],
 )
-def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) -> None:
+def test_a_move_to_a_used_address_swaps_the_two(moved: Member, other: Member) -> None:
     """The log never has the same address for two members."""
     changed = addresses_after_move(membership_of(ONE, TWO, THREE), moved, b"n")
     assert {node_id: decode_address(node_id, address) for node_id, address in changed.items()} == {
@@ -115,7 +115,7 @@ def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) 
     }
 
 
-def test_joining_nodes_come_with_their_address_and_leavers_keep_theirs() -> None:
+def test_joining_nodes_add_their_address_and_removed_nodes_keep_theirs() -> None:
     """Removed members are notified of their removal for some time."""
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
     place = encode_address(JOINING_NODE, b"n")
@@ -129,7 +129,7 @@ def test_joining_nodes_come_with_their_address_and_leavers_keep_theirs() -> None
     }
 
 
-def test_a_stranger_of_this_cluster_is_answered_where_he_says_that_he_is() -> None:
+def test_an_unknown_node_of_this_cluster_is_reached_at_its_announced_address() -> None:
     """It may be a leader that this node does not know yet."""
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
     address_book.note_peer_address(4, ("10.1.0.9", 9009))
@@ -143,13 +143,13 @@ def test_a_stranger_of_this_cluster_is_answered_where_he_says_that_he_is() -> No
     assert address_book.peer_addresses(frozenset()) == {}
 
 
-def test_a_node_that_is_no_member_still_knows_itself() -> None:
+def test_a_non_member_still_lists_itself() -> None:
     """CLUSTER NODES always has a `myself`."""
     address_book, _ = address_book_of(Membership((2, 3), newest_id=3))
     assert address_book.members == (ONE, TWO, THREE)
 
 
-def test_who_was_removed_is_told_so_and_who_is_to_come_is_welcome() -> None:
+def test_removed_members_are_rejected_and_future_members_accepted() -> None:
     """Ids increase and are never reused. So a lower id that is not a member was removed."""
     committed = Membership((1, 2), newest_id=3)
     newest = Membership((1, 2), learners=(4,), newest_id=4)

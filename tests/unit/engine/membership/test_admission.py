@@ -27,7 +27,7 @@ from tests.support.driven.cluster import Cluster, three_nodes
 NONCE = b"a joining node.."
 
 
-def told_cluster() -> Cluster:
+def cluster_with_addresses() -> Cluster:
     """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
@@ -64,17 +64,17 @@ def answer_at(cluster: Cluster, node_id: int, request: Join, *, replaces: int = 
     ],
     ids=str,
 )
-def test_what_no_joining_node_says_closes_its_connection(changes: dict[str, object]) -> None:
+def test_an_invalid_join_request_closes_its_connection(changes: dict[str, object]) -> None:
     """Initial members have empty nonces in the log, so a request with an empty nonce must not match them."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     with pytest.raises(ProtocolError, match=r"join request|invalid address|invalid join"):
         answer_at(cluster, 1, join(**changes))
     assert cluster[1].core.membership.learners == ()
 
 
-def test_a_joining_node_that_asks_again_is_the_same_one() -> None:
+def test_a_join_request_is_idempotent() -> None:
     """Its nonce identifies it. It is admitted once, with one id, and gets the addresses of the others."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)
     cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.member_ids)
@@ -84,14 +84,14 @@ def test_a_joining_node_that_asks_again_is_the_same_one() -> None:
     assert cluster[1].core.membership.newest_id == 4
 
 
-def test_who_does_not_lead_says_who_does() -> None:
-    cluster = told_cluster()
+def test_a_follower_redirects_to_the_leader() -> None:
+    cluster = cluster_with_addresses()
     assert answer_at(cluster, 2, join()) == Redirect("127.0.0.1", 17001)
 
 
-def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
+def test_a_concurrent_change_is_retried_and_an_invalid_one_is_rejected() -> None:
     """`RetryLater`: the node retries. `Rejected`: it exits with the reason."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert answer_at(cluster, 1, join(), replaces=9) == Rejected(
         "node 9 is not a voter and cannot be replaced"
     )
@@ -104,7 +104,7 @@ def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> N
 
 def test_an_address_of_a_member_is_denied_to_joining_nodes() -> None:
     """One of the two could not be reached. A node may have the address of the one that it replaces."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     at_third = {"host": "127.0.0.1", "port": 7003, "peer_host": "127.0.0.1", "peer_port": 17004}
     advice = "use another port, or remove or replace that node"
     assert answer_at(cluster, 1, join(**at_third)) == Rejected(
@@ -117,9 +117,9 @@ def test_an_address_of_a_member_is_denied_to_joining_nodes() -> None:
 
 
 @pytest.mark.parametrize("change", ["CONFIG SET requirepass new", "ACL SETUSER default >new"])
-def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str) -> None:
+def test_a_cluster_with_a_password_admits_no_node_without_a_secret(change: str) -> None:
     """A new node gets all data. Its proof of cluster_secret is checked before it can ask."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert cluster[1].ask(change) == [b"OK"]
     assert answer_at(cluster, 1, join()) == Rejected(
         "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
@@ -129,15 +129,15 @@ def test_a_cluster_with_a_password_takes_nobody_in_without_a_secret(change: str)
 
 
 @pytest.mark.usefixtures("next_release")
-def test_a_node_that_does_not_know_the_cluster_version_is_refused_with_the_release_that_it_needs() -> None:
+def test_a_node_that_does_not_know_the_cluster_version_is_rejected_with_the_release_that_it_needs() -> None:
     """It could not apply the entries that it would get."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     expected = Rejected("the cluster is at version 2, which requires raftkv 0.2.0 or newer")
     assert answer_at(cluster, 1, join(cluster_version=1)) == expected
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)
 
 
-def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
+def test_no_node_is_admitted_before_member_addresses_are_in_the_log() -> None:
     """The log must have the addresses that the new node needs to find the others."""
     cluster = three_nodes()
     expected = RetryLater("member addresses are being written to the log")
@@ -146,7 +146,7 @@ def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
 
 
 def test_the_number_of_invitations_is_limited() -> None:
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     nonces = [number.to_bytes(len(NONCE), "big") for number in range(65)]
     for nonce in nonces:
         cluster[1].admission.expect(nonce, Invitation(NOBODY, is_learner=False))
@@ -155,7 +155,7 @@ def test_the_number_of_invitations_is_limited() -> None:
 
 
 def test_an_invitation_does_not_undo_a_later_removal() -> None:
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     answer_at(cluster, 1, join())
     cluster.run(100)
     cluster[1].ask("RAFT REMOVE 4")
@@ -163,9 +163,9 @@ def test_an_invitation_does_not_undo_a_later_removal() -> None:
     assert ask(cluster, 1, join()) == Rejected(unlisted_reason("h:17004", 1))
 
 
-def test_an_invited_member_says_whose_it_is() -> None:
+def test_an_invited_member_reports_its_cluster() -> None:
     """redis CLUSTER MEET. Non-members may send anything."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     admission = cluster[2].admission
     answer = decode_struct(
         InviteAccepted | AlreadyMember, admission.on_invited(msgspec.msgpack.encode(Invite("h", 17001)))
@@ -178,7 +178,7 @@ def test_an_invited_member_says_whose_it_is() -> None:
 
 def test_a_joining_node_at_the_address_of_a_learner_inherits_the_voter_that_it_was_to_replace() -> None:
     """One entry does both, so that a new leader can't find the learner gone and its task forgotten."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     address = {"host": "127.0.0.1", "port": 7004, "peer_host": "127.0.0.1", "peer_port": 17004}
     answer_at(cluster, 1, join(**address), replaces=3)
     cluster.add_joining_node(7004, nonce=NONCE[::-1])
@@ -190,5 +190,5 @@ def test_a_joining_node_at_the_address_of_a_learner_inherits_the_voter_that_it_w
 
 def test_a_request_for_another_cluster_admits_nobody() -> None:
     """A stale DNS name can send a redirected joining node here."""
-    answer = answer_at(told_cluster(), 1, join(cluster_id=b"x" * 16))
+    answer = answer_at(cluster_with_addresses(), 1, join(cluster_id=b"x" * 16))
     assert answer == RetryLater("127.0.0.1:7001 belongs to another cluster")

@@ -170,7 +170,7 @@ def test_a_cluster_begins_at_the_lowest_cluster_version_of_its_initial_members(
     with_cluster(body)
 
 
-def test_a_single_member_bootstraps_at_once(with_cluster: WithCluster) -> None:
+def test_a_single_member_bootstraps_immediately(with_cluster: WithCluster) -> None:
     """It does not wait for other nodes."""
 
     async def body(cluster: InitialMembers) -> None:
@@ -181,7 +181,7 @@ def test_a_single_member_bootstraps_at_once(with_cluster: WithCluster) -> None:
     with_cluster(body)
 
 
-def test_two_of_three_bootstrap_nothing_and_say_whom_they_wait_for(with_cluster: WithCluster) -> None:
+def test_two_of_three_do_not_bootstrap_and_name_the_missing_node(with_cluster: WithCluster) -> None:
     """A majority is not enough, because the third node could belong to another cluster."""
 
     async def body(cluster: InitialMembers) -> None:
@@ -217,7 +217,7 @@ def test_a_node_that_loses_power_at_any_save_ends_bootstrapped(
     with_cluster(body)
 
 
-def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithCluster) -> None:
+def test_a_late_node_joins_the_agreed_cluster_through_one_peer(with_cluster: WithCluster) -> None:
     """The node stopped between agreeing and bootstrapping, and the third node is now down."""
 
     async def body(cluster: InitialMembers) -> None:
@@ -235,7 +235,7 @@ def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithClu
     with_cluster(body)
 
 
-def test_a_restarted_bootstrapped_node_asks_nobody(with_cluster: WithCluster) -> None:
+def test_a_restarted_bootstrapped_node_sends_no_requests(with_cluster: WithCluster) -> None:
     """It has saved the id of its cluster."""
 
     async def body(cluster: InitialMembers) -> None:
@@ -269,7 +269,7 @@ def test_another_list_of_members_stops_the_bootstrap_with_the_reason(with_cluste
     with_cluster(body)
 
 
-class DeafPort:
+class InboundOnlyPort:
     """A port that can't reach any peer."""
 
     def __init__(self) -> None:
@@ -286,10 +286,10 @@ class DeafPort:
         raise ConnectionRefusedError
 
 
-def test_a_node_learns_from_being_asked() -> None:
+def test_a_node_uses_the_reports_in_incoming_requests() -> None:
     """A request contains the report of its sender. That is enough if only one direction works."""
     members = ((1, "a:1"), (2, "b:1"))
-    disk, port = Disk(), DeafPort()
+    disk, port = Disk(), InboundOnlyPort()
     peer = Identity(2, members, b"2" * 16)
 
     async def main() -> None:
@@ -316,7 +316,11 @@ def test_a_real_directory_keeps_what_was_bootstrapped(tmp_path: Path) -> None:
         try:
             open_identity(data_dir, config_of(1, members), nonce=nonce)
             identity = await become_member(
-                config_of(1, members), data_dir, DeafPort(), random=random.Random(1), on_waiting=pytest.fail
+                config_of(1, members),
+                data_dir,
+                InboundOnlyPort(),
+                random=random.Random(1),
+                on_waiting=pytest.fail,
             )
             return identity.cluster_id
         finally:
@@ -386,7 +390,7 @@ class RestoringMembers(InitialMembers):
             self.disks[node_id].save_identity(replace(survey.own, restoring=None))
         return await super().bootstrap_node(node_id)
 
-    def has_said(self, text: str) -> bool:
+    def has_reported(self, text: str) -> bool:
         return any(text in reason for reason in self.reasons)
 
 
@@ -402,7 +406,7 @@ async def the_last_member_is_down(cluster: RestoringMembers) -> None:
     await cluster.prepare()
     cluster.disks[3] = Disk(Identity(3, cluster.members(), bytes(16), cluster_id=bytes(16)))
     await cluster.launch(1, 2)
-    await eventually(lambda: cluster.may_restore or cluster.has_said("waiting for node 3, because"))
+    await eventually(lambda: cluster.may_restore or cluster.has_reported("waiting for node 3, because"))
     assert not cluster.may_restore, "unsafe restore"
     await cluster.launch(3)
     await eventually(lambda: len(cluster.may_restore) == 2)
@@ -414,7 +418,9 @@ async def a_node_crashes_during_its_restore(cluster: RestoringMembers) -> None:
     await cluster.prepare(2)
     cluster.stuck = {2}
     await cluster.launch(1, 2)
-    await eventually(lambda: cluster.has_said("node 2 to restore") or cluster.has_said("node 2 to agree"))
+    await eventually(
+        lambda: cluster.has_reported("node 2 to restore") or cluster.has_reported("node 2 to agree")
+    )
     assert not cluster.disks[1].saved.agreed, "unsafe restore"
     await cluster.stop(2)
     cluster.stuck = set()

@@ -107,7 +107,7 @@ def test_each_combination_of_reports_has_its_decision(own: str, second: str, thi
         assert decision.cluster_id == cluster_id_of(identity(1, own).agreed)
 
 
-def test_a_single_member_needs_nobody() -> None:
+def test_a_single_member_needs_no_peers() -> None:
     """A cluster with one node is bootstrapped immediately, in the same two steps."""
     own = Identity(1, MEMBERS[:1], nonce(1))
     agree = decide(own, {})
@@ -139,7 +139,7 @@ def test_a_node_that_can_neither_join_nor_bootstrap_says_why(
     assert reason in decision.reason
 
 
-def test_a_waiting_node_names_whom_it_waits_for() -> None:
+def test_a_waiting_node_names_the_missing_peers() -> None:
     """The operator starts the missing ones."""
     assert decide(identity(1, "empty"), {}) == Wait("waiting for nodes 2 and 3")
     assert decide(identity(1, "agreed"), {2: identity(2, "agreed"), 3: identity(3, "empty")}) == Wait(
@@ -147,7 +147,7 @@ def test_a_waiting_node_names_whom_it_waits_for() -> None:
     )
 
 
-def test_another_list_of_members_is_named() -> None:
+def test_a_mismatched_member_list_is_reported() -> None:
     """Every member needs the same list."""
     decision = decide(identity(1, "empty"), {2: identity(2, "other address")})
     assert isinstance(decision, Blocked)
@@ -172,14 +172,14 @@ def test_the_cluster_id_names_nodes_and_nonces() -> None:
 
 
 @pytest.mark.parametrize("state", PEER_STATES[1:])
-def test_a_report_comes_back_as_it_was(state: str) -> None:
+def test_a_report_round_trips(state: str) -> None:
     """Peers get exactly what was saved."""
     assert decode_report(encode_report(identity(2, state))) == identity(2, state)
 
 
 @pytest.mark.slow
 @given(st.binary(max_size=80))
-def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
+def test_garbage_raises_only_protocol_error(body: bytes) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
     try:
         decode_report(body)
@@ -200,7 +200,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
         Identity(1, MEMBERS, nonce(1), restoring=-1),
     ],
 )
-def test_a_report_that_no_node_makes_is_refused(report: Identity) -> None:
+def test_an_invalid_report_is_rejected(report: Identity) -> None:
     """It would be saved as part of the agreement."""
     with pytest.raises(ProtocolError, match="invalid bootstrap report: "):
         decode_report(encode_report(report))

@@ -53,7 +53,7 @@ def roles_at(node: Node) -> dict[int, bytes]:
     return {node_id: row["role"] for node_id, row in members_at(node).items()}
 
 
-def told_cluster() -> Cluster:
+def cluster_with_addresses() -> Cluster:
     """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
@@ -70,7 +70,7 @@ def name_of(node_id: int) -> str:
 
 def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
     """RAFT ADD returns the id when the node is a member. It votes after it has caught up (thesis §4.2.1)."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster[1].ask("SET a 1")
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
@@ -83,7 +83,7 @@ def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
 
 def test_a_learner_stays_one_until_it_is_promoted() -> None:
     """RAFT ADD LEARNER, RAFT PROMOTE."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004 PEERPORT 17004") == 4
     cluster.run(1000)
@@ -97,9 +97,9 @@ def test_a_learner_stays_one_until_it_is_promoted() -> None:
     assert roles_at(cluster[1])[4] == b"voter"
 
 
-def test_who_has_not_caught_up_is_not_promoted() -> None:
+def test_a_lagging_learner_is_not_promoted() -> None:
     """A voter that is far behind would delay commits (thesis §4.2.1)."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004") == 4
     cluster.isolate(4)
@@ -107,9 +107,9 @@ def test_who_has_not_caught_up_is_not_promoted() -> None:
     assert ask(cluster[1], "RAFT PROMOTE 4") == "NOTCAUGHTUP node 4 has not caught up"
 
 
-def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
+def test_a_replacement_swaps_the_voters_in_one_step() -> None:
     """RAFT REPLACE: the number of voters never changes."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(3)
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7004") == 4
@@ -120,9 +120,9 @@ def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
     )
 
 
-def test_adding_a_member_again_tells_its_id() -> None:
+def test_adding_a_member_again_returns_its_id() -> None:
     """A client that got no reply repeats the command."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
     cluster.run(500)
@@ -131,25 +131,25 @@ def test_adding_a_member_again_tells_its_id() -> None:
     assert sorted(cluster.nodes) == [1, 2, 3, 4]
 
 
-def test_meet_takes_a_voter_in_too() -> None:
+def test_meet_also_adds_a_voter() -> None:
     """redis CLUSTER MEET, with the cluster bus port."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.add_joining_node(7004)
     assert ask(cluster[1], "CLUSTER MEET 127.0.0.1 1 17004") == b"OK"
     cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.voters)
 
 
-def test_where_nobody_waits_nobody_is_taken_in() -> None:
+def test_adding_an_unreachable_address_fails() -> None:
     """The error has the reason of the operating system."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7009") == (
         "NOTJOINING no node is waiting to join at this address: Connection refused"
     )
 
 
-def test_a_node_that_is_not_admitted_is_refused() -> None:
+def test_a_node_that_is_not_admitted_is_rejected() -> None:
     """The client that adds the node gets the same reason as the node."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     client = cluster[1].connect()
     cluster[1].set(requirepass="password")
     cluster.add_joining_node(7004)
@@ -160,9 +160,9 @@ def test_a_node_that_is_not_admitted_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> None:
+def test_adding_a_node_that_never_joins_times_out() -> None:
     """request_timeout_ms. The result is then unknown."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     joiner = cluster.add_joining_node(7004)
     joiner.tick = lambda: None  # type: ignore[method-assign]  # it hangs
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN timed out waiting for the change")
@@ -171,9 +171,9 @@ def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> No
 # -- removing members -----------------------------------------------------------------------------
 
 
-def test_a_removed_node_counts_no_more_and_knows_it() -> None:
+def test_a_removed_node_leaves_the_quorum_and_is_notified() -> None:
     """RAFT REMOVE returns once the new membership is in effect. A repeated command reports the removal."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert ask(cluster[1], "RAFT REMOVE 3") == b"OK"
     assert cluster[1].core.committed_membership.voters == (1, 2)
     assert ask(cluster[1], "RAFT REMOVE 3") == "REMOVED node 3 was removed from the cluster"
@@ -184,7 +184,7 @@ def test_a_removed_node_counts_no_more_and_knows_it() -> None:
 
 def test_the_leader_can_be_removed_too() -> None:
     """Raft §6: it remains the leader until its removal is committed."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert ask(cluster[1], "RAFT REMOVE 1") == b"OK"
     cluster.run_until(lambda: cluster.leader is not None and cluster.leader.node_id in (2, 3))
     assert cluster[2].core.committed_membership.voters == (2, 3)
@@ -192,7 +192,7 @@ def test_the_leader_can_be_removed_too() -> None:
 
 def test_forget_is_by_name_and_may_be_repeated() -> None:
     """redis CLUSTER FORGET: 7.2 returns OK for a node that was already forgotten."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     assert ask(cluster[1], f"CLUSTER FORGET {name_of(3)}") == b"OK"
     assert ask(cluster[1], f"CLUSTER FORGET {name_of(3)}") == b"OK"
     assert ask(cluster[2], f"CLUSTER FORGET {name_of(3)}") == b"OK"
@@ -204,9 +204,9 @@ def test_the_last_voter_stays() -> None:
     assert ask(single_node(), "RAFT REMOVE 1") == "ERR node 1 is the last voter"
 
 
-def test_a_removal_that_leaves_no_majority_alive_is_refused() -> None:
+def test_a_removal_that_would_lose_quorum_is_rejected() -> None:
     """Of the voters 1 and 3, node 3 is down."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(3)
     cluster.run(1000)
     assert ask(cluster[1], "RAFT REMOVE 2") == (
@@ -216,7 +216,7 @@ def test_a_removal_that_leaves_no_majority_alive_is_refused() -> None:
 
 def test_changes_wait_for_one_another() -> None:
     """Raft §6: one change at a time. The second client does not have to retry."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.is_held = True
     first, second = begin(cluster[1], "RAFT REMOVE 3"), begin(cluster[1], "RAFT REMOVE 2")
     again = begin(cluster[1], "RAFT REMOVE 3")
@@ -227,7 +227,7 @@ def test_changes_wait_for_one_another() -> None:
 
 def test_a_change_that_a_lost_leader_had_begun_is_of_unknown_outcome() -> None:
     """It is unknown if another node has the entry."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(1)
     client = begin(cluster[1], "RAFT REMOVE 3")
     assert str(reply_of(cluster, client)).startswith("UNKNOWN timed out waiting for the change")
@@ -235,7 +235,7 @@ def test_a_change_that_a_lost_leader_had_begun_is_of_unknown_outcome() -> None:
 
 def test_a_change_that_could_not_begin_was_not_made() -> None:
     """It waited for another change when leadership was lost."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(1)
     begin(cluster[1], "RAFT REMOVE 3")
     waiting = begin(cluster[1], "RAFT REMOVE 2")
@@ -256,7 +256,7 @@ def test_a_change_that_waited_for_another_for_too_long_was_not_made() -> None:
 
 def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
     """Raft §5.3: another entry was committed at its index."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(1)
     client = begin(cluster[1], "RAFT REMOVE 3")
     cluster.run_until(lambda: cluster.leader is not None and cluster.leader.node_id != 1)
@@ -282,7 +282,7 @@ def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
         f"CLUSTER FORGET {name_of(3)}",
     ],
 )
-def test_changes_are_for_the_leader(request_: str) -> None:
+def test_changes_are_redirected_to_the_leader(request_: str) -> None:
     """The reply is MOVED, which redis-cli -c follows, or CLUSTERDOWN without a leader."""
     cluster = three_nodes()
     assert ask(cluster[2], request_) == "MOVED 0 127.0.0.1:7001"
@@ -291,7 +291,7 @@ def test_changes_are_for_the_leader(request_: str) -> None:
     assert ask(cluster[2], request_).startswith("CLUSTERDOWN no leader available")
 
 
-def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
+def test_standalone_clients_get_the_leader_address() -> None:
     """MOVED would have no meaning on the standalone listener."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -304,7 +304,7 @@ def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
 # -- leadership -----------------------------------------------------------------------------------
 
 
-def test_leadership_goes_to_whom_is_named() -> None:
+def test_leadership_goes_to_the_named_node() -> None:
     """thesis §3.10: the reply is sent once another node is the leader."""
     cluster = three_nodes()
     assert ask(cluster[1], "RAFT TRANSFER 1") == 1
@@ -312,7 +312,7 @@ def test_leadership_goes_to_whom_is_named() -> None:
     assert ask(cluster[3], "RAFT TRANSFER") in (1, 2)
 
 
-def test_leadership_goes_to_nobody_who_cannot_lead() -> None:
+def test_a_transfer_to_an_ineligible_node_fails() -> None:
     """An unknown node, one that is down, and a cluster without another voter."""
     cluster = three_nodes()
     assert ask(cluster[1], "RAFT TRANSFER 7").startswith(
@@ -332,7 +332,7 @@ def test_a_transfer_may_be_retried_if_no_voter_is_ready() -> None:
     assert ask(cluster[1], "RAFT TRANSFER").startswith("TRYAGAIN no other voter is ready to take over")
 
 
-def test_a_forced_failover_asks_the_voters_at_once() -> None:
+def test_a_forced_failover_campaigns_immediately() -> None:
     """CLUSTER FAILOVER FORCE skips the election timeout, but not promises to the leader (thesis §4.2.3)."""
     cluster = three_nodes()
     cluster.isolate(1)
@@ -370,7 +370,7 @@ def test_snapshot_flushes_and_compact_drops_the_log() -> None:
     assert f"log_dropped_to_index:{last_index}\r\n" in info
 
 
-def test_snapshots_on_their_way_are_shown() -> None:
+def test_snapshot_transfers_are_shown() -> None:
     """RAFT INFO, RAFT MEMBERS: the transferred and the total bytes."""
     cluster = three_nodes()
     cluster[1].copies.transfers[3] = TransferStatus(250, 1000)
@@ -382,7 +382,7 @@ def test_snapshots_on_their_way_are_shown() -> None:
     assert b"state=send_bulk" in cluster[1].ask("INFO replication")[0]
 
 
-def test_members_tell_what_a_node_knows() -> None:
+def test_members_shows_the_local_view() -> None:
     """Only the leader tracks replication progress."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")

@@ -70,7 +70,7 @@ class ScriptedMembers:
         return admitted
 
 
-def test_a_redirect_is_followed_at_once() -> None:
+def test_a_redirect_is_followed_immediately() -> None:
     members = ScriptedMembers(Redirect(*SECOND), ADMITTED)
     assert members.run(FIRST) == ADMITTED
     assert (members.asked, members.reasons) == ([FIRST, SECOND], [])
@@ -100,20 +100,20 @@ def test_the_next_member_is_asked_if_one_fails(failure: Exception) -> None:
         Redirect("line\nbreak", 17002),
     ],
 )
-def test_an_impossible_answer_is_not_believed(answer: Answer) -> None:
+def test_an_invalid_response_is_rejected(answer: Answer) -> None:
     """Otherwise it would be saved in the data directory, and no start would succeed."""
     members = ScriptedMembers(answer, ADMITTED)
     assert members.run(FIRST) == ADMITTED
     assert members.asked == [FIRST, FIRST]
 
 
-def test_an_invitation_to_an_impossible_address_is_an_error() -> None:
+def test_an_invitation_to_an_invalid_address_is_an_error() -> None:
     with pytest.raises(ProtocolError, match="invalid address"):
         ScriptedMembers().run(invite=Invite("second", 99999))
 
 
 @pytest.mark.parametrize("kind", [RetryLater, Rejected])
-def test_a_refused_node_waits_with_a_printable_reason(kind: type[RetryLater | Rejected]) -> None:
+def test_a_rejected_node_waits_with_a_printable_reason(kind: type[RetryLater | Rejected]) -> None:
     members = ScriptedMembers(kind("no leader\nCRITICAL"), ADMITTED)
     members.run(FIRST)
     assert members.reasons[0].endswith(": no leader?CRITICAL")

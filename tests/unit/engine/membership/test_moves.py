@@ -13,7 +13,7 @@ from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
 
 
-def told_cluster() -> Cluster:
+def cluster_with_addresses() -> Cluster:
     """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
@@ -70,9 +70,9 @@ def join(cluster: Cluster, port: int) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("moved", [1, 2])
 @pytest.mark.parametrize("leader", [1, 2, 3])
-def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int) -> None:
+def test_a_moved_member_is_reachable_under_any_leader(moved: int, leader: int) -> None:
     """Also by a node that joins later, whose log begins with the old address."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.elect(2 if moved == 1 else 1)
     cluster.restart(moved, port=7009)
     approve(cluster, 7009)
@@ -85,7 +85,7 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
 @pytest.mark.slow
 def test_a_follower_that_missed_the_move_of_its_leader_catches_up() -> None:
     """Only node 1 lists the new address, and passes it to node 3."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.isolate(3)
     cluster.restart(1, members=listing(7001, 7009, 7003))
     cluster.restart(2, port=7009)
@@ -99,9 +99,9 @@ def test_a_follower_that_missed_the_move_of_its_leader_catches_up() -> None:
 
 
 @pytest.mark.slow
-def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
+def test_a_learner_can_move_before_it_has_received_the_membership() -> None:
     """Its log is empty and the leader has only its old address, so it relies on its `members` setting."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.cut = {(member, 4) for member in (1, 2, 3)}
     assert join(cluster, 7004) == 4
     assert cluster[4].core.last_index == 0
@@ -114,7 +114,7 @@ def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
 @pytest.mark.slow
 def test_reports_of_an_address_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A replaced node with little CPU spent minutes on their TLS handshakes, and did not join."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.cut = {(1, 2), (3, 2)}
     cluster.restart(2, port=7009)
     links = cluster[2].links
@@ -131,8 +131,8 @@ def test_reports_of_an_address_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -
     check_whole(cluster, {1: 7001, 2: 7009, 3: 7003})
 
 
-def test_two_members_trade_their_ports() -> None:
-    cluster = told_cluster()
+def test_two_members_swap_their_ports() -> None:
+    cluster = cluster_with_addresses()
     cluster[2].is_stopped = cluster[3].is_stopped = True
     cluster.restart(2, port=7003)
     cluster.restart(3, port=7002)
@@ -140,9 +140,9 @@ def test_two_members_trade_their_ports() -> None:
 
 
 @pytest.mark.slow
-def test_two_members_without_others_in_their_settings_trade_their_ports() -> None:
+def test_two_members_without_others_in_their_settings_swap_their_ports() -> None:
     """Both have joined. Each log has the old address of the other node, and the leader corrects both."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     fourth, fifth = join(cluster, 7004), join(cluster, 7005)
     cluster[fourth].is_stopped = cluster[fifth].is_stopped = True
     cluster.restart(fourth, port=7005)
@@ -150,8 +150,8 @@ def test_two_members_without_others_in_their_settings_trade_their_ports() -> Non
     check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, fourth: 7005, fifth: 7004})
 
 
-def test_a_follower_trades_its_port_with_the_leader() -> None:
-    cluster = told_cluster()
+def test_a_follower_swaps_its_port_with_the_leader() -> None:
+    cluster = cluster_with_addresses()
     cluster[2].is_stopped = cluster[1].is_stopped = True
     cluster.restart(2, port=7001)
     cluster.restart(1, port=7002)
@@ -160,7 +160,7 @@ def test_a_follower_trades_its_port_with_the_leader() -> None:
 
 def test_a_member_can_have_the_port_of_one_that_is_down() -> None:
     """The log has different addresses for both. The other node reports its new one when it returns."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster[3].is_stopped = True
     cluster.restart(2, port=7003)
     cluster.run_seconds(3)
@@ -170,9 +170,9 @@ def test_a_member_can_have_the_port_of_one_that_is_down() -> None:
     check_whole(cluster, {1: 7001, 2: 7003, 3: 7008})
 
 
-def test_all_members_move_at_once() -> None:
+def test_all_members_move_simultaneously() -> None:
     """For example into another network, with new `members` in all settings."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     members = tuple(Member(node_id, "127.0.0.1", 8000 + node_id) for node_id in (1, 2, 3))
     for node_id in (1, 2, 3):
         cluster[node_id].is_stopped = True
@@ -183,7 +183,7 @@ def test_all_members_move_at_once() -> None:
 
 def test_members_that_moved_find_each_other_through_a_third() -> None:
     """Neither has the other's new address in its log or settings. The third node lists both."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster[1].is_stopped = cluster[2].is_stopped = True
     cluster.restart(3, members=listing(8001, 8002, 7003))
     cluster.restart(1, port=8001)
@@ -202,9 +202,9 @@ def report(
     return decode_struct(MovedReply, cluster[to].engine.moves.on_moved(msgspec.msgpack.encode(moved)))
 
 
-def test_an_address_of_a_running_member_is_not_given_away() -> None:
+def test_an_address_of_a_running_member_is_not_reassigned() -> None:
     """Two nodes announce the same address, because the settings of one of them are wrong."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     for holder in (1, 3):
         claimed = Member(2, "127.0.0.1", 7000 + holder)
         reason = f"127.0.0.1:1700{holder} is already the address of node {holder}"
@@ -215,7 +215,7 @@ def test_an_address_of_a_running_member_is_not_given_away() -> None:
 
 def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
     """Its settings have the address of another member, which is rejected each time."""
-    cluster = told_cluster()
+    cluster = cluster_with_addresses()
     cluster.run(100)
     dialed = dict(cluster[1].links.peers)
     for _ in range(3):
@@ -223,8 +223,8 @@ def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
         assert cluster[1].links.peers == dialed
 
 
-def test_a_report_that_no_member_makes_is_refused() -> None:
-    cluster = told_cluster()
+def test_an_invalid_report_is_rejected() -> None:
+    cluster = cluster_with_addresses()
     joined = join(cluster, 7004)
     moved = Member(joined, "127.0.0.1", 7009)
     assert report(cluster, 1, moved, b"another").rejection == (

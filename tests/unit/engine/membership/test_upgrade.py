@@ -45,7 +45,7 @@ def version_entries(node: Node) -> int:
     return sum(entry.kind is CLUSTER_VERSION for entry in entries)
 
 
-def test_the_cluster_version_rises_when_the_last_node_is_upgraded() -> None:
+def test_the_cluster_version_increases_when_the_last_node_is_upgraded() -> None:
     """The new cluster version is the lowest one that the members report. The entry is written once."""
     cluster = cluster_at_version_1(node3=1)
     assert tick(cluster) == [1, 1, 1]
@@ -55,7 +55,7 @@ def test_the_cluster_version_rises_when_the_last_node_is_upgraded() -> None:
     assert version_entries(cluster[1]) == 1
 
 
-def test_a_member_that_is_away_holds_the_cluster_version_back() -> None:
+def test_a_member_that_is_offline_holds_the_cluster_version_back() -> None:
     """It may return with the older release."""
     cluster = cluster_at_version_1(node2=0)
     assert tick(cluster) == [1, 1, 1]

@@ -46,25 +46,27 @@ KEYS = {"hard_state": HARD_STATE_KEY, "boundary": BOUNDARY_KEY}
 SEED = 20
 
 
-def nobody(*_: object) -> None:
+def ignore_progress(*_: object) -> None:
     """Ignore the progress."""
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return an intact directory. Tests work on copies."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
 @pytest.fixture
-def copy(whole: Path, tmp_path: Path) -> Path:
+def copy(intact: Path, tmp_path: Path) -> Path:
     """Return a copy that the test may corrupt."""
-    return Path(shutil.copytree(whole, tmp_path / "data"))
+    return Path(shutil.copytree(intact, tmp_path / "data"))
 
 
 def found_in(path: Path) -> list[tuple[str, str]]:
     """Return all findings of a check."""
-    return [(finding.part, finding.text) for finding in check_fully(path, nobody, check_rows).findings]
+    return [
+        (finding.part, finding.text) for finding in check_fully(path, ignore_progress, check_rows).findings
+    ]
 
 
 def change_log(path: Path, **puts: bytes | None) -> None:
@@ -96,9 +98,9 @@ def key_of_place(path: Path, table: int) -> tuple[bytes, bytes]:
     return row
 
 
-def test_whole_directory_has_no_findings(whole: Path) -> None:
+def test_intact_directory_has_no_findings(intact: Path) -> None:
     """The report describes the content."""
-    report = check_fully(whole, nobody, check_rows)
+    report = check_fully(intact, ignore_progress, check_rows)
     assert report.findings == []
     assert report.notes == []
     assert report.identity == IDENTITY
@@ -118,11 +120,11 @@ def test_whole_directory_has_no_findings(whole: Path) -> None:
 def test_check_changes_nothing(copy: Path) -> None:
     """Neither contents nor names nor times, because the directory can be evidence."""
     before = fingerprint(copy)
-    check_fully(copy, nobody, check_rows)
+    check_fully(copy, ignore_progress, check_rows)
     assert fingerprint(copy) == before
 
 
-def test_directory_in_use_is_refused(copy: Path) -> None:
+def test_directory_in_use_is_rejected(copy: Path) -> None:
     """Its files change while they are read."""
     data_dir = DataDir.open(copy, IDENTITY.node_id)
     with pytest.raises(DataDirRefused, match=r"in use by process \d+"), locked_for_reading(copy):
@@ -160,13 +162,13 @@ def test_missing_table_is_found(copy: Path, pattern: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["FORMAT", "IDENTITY", "log", "state"])
-def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: str) -> None:
+def test_flipped_bit_is_found_wherever_it_is(intact: Path, tmp_path: Path, name: str) -> None:
     """In any file that a node reads, and without a crash.
 
     Corrupt filters are not reported. RocksDB reads without them, which only costs time.
     """
     source = random.Random(SEED)
-    place = whole / name
+    place = intact / name
     files = (
         [place]
         if place.is_file()
@@ -184,18 +186,18 @@ def test_flipped_bit_is_found_wherever_it_is(whole: Path, tmp_path: Path, name: 
         if file.suffix == ".sst":
             pos = source.randrange(len(content) // 2)  # data blocks
         content[pos] ^= 1 << source.randrange(8)
-        copy = Path(shutil.copytree(whole, tmp_path / str(attempt)))
-        (copy / file.relative_to(whole)).write_bytes(content)
+        copy = Path(shutil.copytree(intact, tmp_path / str(attempt)))
+        (copy / file.relative_to(intact)).write_bytes(content)
         # A wrong length makes the manifest's last record look torn. That record names no table.
         is_harmless = file.match("log/MANIFEST-*") and len(content) - pos in (11, 12)
         assert found_in(copy) or is_harmless, f"bit at {pos} of {file.name}, seed {SEED}"
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_many_damages_never_crash_a_check(whole: Path, tmp_path: Path, seed: int) -> None:
+def test_random_corruption_never_crashes_a_check(intact: Path, tmp_path: Path, seed: int) -> None:
     """Files that are truncated, empty, overwritten or missing."""
     source = random.Random(seed)
-    copy = Path(shutil.copytree(whole, tmp_path / "data"))
+    copy = Path(shutil.copytree(intact, tmp_path / "data"))
     files = [file for file in sorted(copy.rglob("*")) if file.is_file()]
     for file in source.sample(files, 4):
         content = file.read_bytes()
@@ -208,11 +210,11 @@ def test_many_damages_never_crash_a_check(whole: Path, tmp_path: Path, seed: int
                 file.write_bytes(source.randbytes(len(content)))
             case _:
                 file.write_bytes(content + source.randbytes(100))
-    assert isinstance(check_fully(copy, nobody, check_rows), Report)
+    assert isinstance(check_fully(copy, ignore_progress, check_rows), Report)
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"rubbish", b'{"directory": "state-1"}'])
-def test_damaged_pointer_is_found(copy: Path, content: bytes) -> None:
+def test_corrupt_pointer_is_found(copy: Path, content: bytes) -> None:
     """Without it, the current state is unknown."""
     (copy / "STATE").write_bytes(content)
     assert [part for part, _ in found_in(copy)] == ["STATE"]
@@ -242,7 +244,7 @@ def test_entry_below_the_boundary_is_found(copy: Path) -> None:
     assert ("log", "entry 7 exists, but the log was compacted up to 20") in found_in(copy)
 
 
-def test_falling_term_is_found(copy: Path) -> None:
+def test_decreasing_term_is_found(copy: Path) -> None:
     """Raft §5.3: the log matching property."""
     change_log(copy, e100=entry_row(Entry(1, 100, COMMAND, encode_payload(Payload(0, 0, Changes())))))
     assert found_in(copy) == [("log", "entry 100 has term 1, after an entry of term 2")]
@@ -260,7 +262,7 @@ def test_boundary_of_a_term_above_the_current_one_is_found(copy: Path) -> None:
     assert ("log", "current term 1 is below term 2 of compacted entry 20") in found_in(copy)
 
 
-def test_entry_that_is_no_batch_is_found(copy: Path) -> None:
+def test_entry_with_an_invalid_batch_is_found(copy: Path) -> None:
     """The checksum is correct, but no node could apply the entry."""
     change_log(copy, e100=entry_row(Entry(2, 100, COMMAND, b"\xc1")))
     ((part, text),) = found_in(copy)
@@ -268,7 +270,7 @@ def test_entry_that_is_no_batch_is_found(copy: Path) -> None:
     assert text.startswith("entry 100: ")
 
 
-def test_damaged_entry_is_found_and_passed_by(copy: Path) -> None:
+def test_corrupt_entry_is_found_and_skipped(copy: Path) -> None:
     """The entries after it are checked as well."""
     change_log(copy, e100=b"rubbish", e200=b"rubbish")
     assert found_in(copy) == [
@@ -370,12 +372,12 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
         (b"\x0d\x01", b"\x02", "several databases use the same physical database"),
     ],
 )
-def test_row_that_nobody_writes_is_found(copy: Path, row_key: bytes, row: bytes, text: str) -> None:
+def test_invalid_row_is_found(copy: Path, row_key: bytes, row: bytes, text: str) -> None:
     change_state(copy, {row_key: row})
     assert any(text in found for _, found in found_in(copy))
 
 
-def test_report_of_very_much_damage_is_bounded(copy: Path) -> None:
+def test_report_of_extensive_corruption_is_bounded(copy: Path) -> None:
     """The number of reported findings is limited."""
     change_log(copy, **{f"e{index}": b"rubbish" for index in range(50, 150)})
     findings = found_in(copy)
@@ -386,14 +388,14 @@ def test_report_of_very_much_damage_is_bounded(copy: Path) -> None:
 def test_quick_check_reads_no_rows(copy: Path) -> None:
     """Other commands run this check first, so it must not take hours."""
     change_state(copy, {b"\x09": b""})
-    assert check_quickly(copy, nobody).is_intact
+    assert check_quickly(copy, ignore_progress).is_intact
 
 
 def test_leftovers_are_notes(copy: Path) -> None:
     """They are verified or removed before they are used."""
     (copy / "incoming" / "ab").mkdir(parents=True)
     (copy / "snapshots" / "1").mkdir(parents=True)
-    report = check_fully(copy, nobody, check_rows)
+    report = check_fully(copy, ignore_progress, check_rows)
     assert report.is_intact
     assert len(report.notes) == 2
 
@@ -407,20 +409,18 @@ def without_cluster(path: Path, *, restored: bytes) -> Path:
     return path
 
 
-def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
+def test_interrupted_first_start_is_not_corruption(tmp_path: Path) -> None:
     """The log is created before the state. Nothing can be lost before the cluster is bootstrapped."""
-    report = check_fully(without_cluster(tmp_path / "data", restored=b""), nobody, check_rows)
+    report = check_fully(without_cluster(tmp_path / "data", restored=b""), ignore_progress, check_rows)
     assert report.findings == []
     assert report.notes == ["the cluster is not bootstrapped yet"]
 
 
 @pytest.mark.parametrize("lost", ["log", "state"])
-def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_bootstrapped(
-    tmp_path: Path, lost: str
-) -> None:
+def test_loss_of_restored_data_is_corruption_even_before_bootstrap(tmp_path: Path, lost: str) -> None:
     """The node also refuses to start, instead of recreating the stores."""
     path = without_cluster(tmp_path / "data", restored=b"r" * 16)
     KvStore(path / "state", create=True).close()
     shutil.rmtree(path / lost)
-    report = check_fully(path, nobody, check_rows)
+    report = check_fully(path, ignore_progress, check_rows)
     assert [finding.part for finding in report.findings] == [lost]

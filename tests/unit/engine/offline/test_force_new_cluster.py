@@ -42,25 +42,25 @@ def crash() -> None:
     raise _Crash
 
 
-def nobody(*_: object) -> None:
+def ignore_progress(*_: object) -> None:
     """Ignore the progress."""
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of the survivor, node 2. Tests work on copies."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
 @pytest.fixture
-def copy(whole: Path, tmp_path: Path) -> Path:
+def copy(intact: Path, tmp_path: Path) -> Path:
     """Return a copy to recover."""
-    return Path(shutil.copytree(whole, tmp_path / "data"))
+    return Path(shutil.copytree(intact, tmp_path / "data"))
 
 
 def planned(path: Path) -> Recovery:
     """Return the plan of the recovery."""
-    return plan_recovery(check_quickly(path, nobody))
+    return plan_recovery(check_quickly(path, ignore_progress))
 
 
 def last_entry(path: Path) -> Entry:
@@ -72,7 +72,7 @@ def last_entry(path: Path) -> Entry:
     return entry
 
 
-def test_plan_tells_what_there_is(copy: Path) -> None:
+def test_plan_describes_the_surviving_data(copy: Path) -> None:
     """The abandoned nodes, the last entry, and the entries that may not be committed."""
     recovery = planned(copy)
     assert recovery.old == MEMBERS
@@ -87,7 +87,7 @@ def test_survivor_becomes_the_only_voter_in_a_new_term(copy: Path) -> None:
     entry = last_entry(copy)
     assert (entry.index, entry.term, entry.kind) == (LAST_INDEX + 1, TERM + 1, MEMBERSHIP)
     assert decode_membership(entry.payload) == Membership((2,), addresses=((2, b"place of 2"),), newest_id=5)
-    report = check_fully(copy, nobody, check_rows)
+    report = check_fully(copy, ignore_progress, check_rows)
     assert report.is_intact
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 1, 2)
@@ -101,7 +101,7 @@ def test_new_term_is_above_any_that_the_survivor_knows(copy: Path) -> None:
     store.close()
     force_new_cluster(planned(copy))
     assert last_entry(copy).term == TERM + 6
-    report = check_fully(copy, nobody, check_rows)
+    report = check_fully(copy, ignore_progress, check_rows)
     assert report.is_intact
     assert report.log is not None
     assert report.log.hard_state == HardState(TERM + 6, 2)
@@ -140,7 +140,7 @@ def install_and_crash(path: Path, leader: Path, applied: AppliedState) -> None:
     data_dir.close()
 
 
-def test_membership_of_an_installed_state_counts_before_the_logs(copy: Path, tmp_path: Path) -> None:
+def test_membership_of_an_installed_state_overrides_the_log(copy: Path, tmp_path: Path) -> None:
     """The node stopped before it reset the log, so the membership in the log is older."""
     members = Membership((2, 4), newest_id=6)
     installed = EntryId(TERM, LAST_INDEX + 10)
@@ -150,10 +150,10 @@ def test_membership_of_an_installed_state_counts_before_the_logs(copy: Path, tmp
     assert (recovery.old, recovery.last) == (members, installed)
     force_new_cluster(recovery)
     assert last_entry(copy).index == installed.index + 1
-    assert check_fully(copy, nobody, check_rows).is_intact
+    assert check_fully(copy, ignore_progress, check_rows).is_intact
 
 
-def test_what_has_come_of_a_snapshot_goes(copy: Path, tmp_path: Path) -> None:
+def test_partial_snapshot_is_deleted(copy: Path, tmp_path: Path) -> None:
     """The snapshot is from a lost leader."""
     snapshot = snapshot_at(tmp_path / "leader", LAST_INDEX + 10)
     data_dir = DataDir.open(copy, 2)
@@ -175,13 +175,13 @@ def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -
 
 
 @pytest.mark.slow
-def test_crash_in_between_is_repaired_by_doing_it_again(
-    whole: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_interrupted_recovery_can_be_repeated(
+    intact: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Crash at each call that makes data durable. The node never becomes leader under the old id."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a crash leaves temporary directories
     for calls_before in range(100):
-        path = Path(shutil.copytree(whole, tmp_path / str(calls_before)))
+        path = Path(shutil.copytree(intact, tmp_path / str(calls_before)))
         recovery = planned(path)
         try:
             with end_after(calls_before, crash):
@@ -199,7 +199,7 @@ def test_crash_in_between_is_repaired_by_doing_it_again(
     assert 2 < calls_before < 99, "the last recovery ran to its end"
 
 
-def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
+def test_new_cluster_survives_a_power_loss(copy: Path) -> None:
     """The id is saved first, because no node may follow this one under the old id."""
     recovery = planned(copy)
     with recorded(copy) as calls:
@@ -210,7 +210,7 @@ def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
     assert [call for call, _ in groupby(calls)][-len(expected) :] == expected
 
 
-def test_directory_in_use_is_refused(copy: Path) -> None:
+def test_directory_in_use_is_rejected(copy: Path) -> None:
     """The node must be stopped first."""
     recovery = planned(copy)
     data_dir = DataDir.open(copy, 2)
@@ -219,7 +219,7 @@ def test_directory_in_use_is_refused(copy: Path) -> None:
     data_dir.close()
 
 
-def test_directory_that_has_changed_is_refused(copy: Path) -> None:
+def test_directory_that_has_changed_is_rejected(copy: Path) -> None:
     """The confirmed warning must still be correct."""
     recovery = planned(copy)
     store = LogStore(copy / "log", create=False)
@@ -230,7 +230,7 @@ def test_directory_that_has_changed_is_refused(copy: Path) -> None:
     assert read_identity(copy) == IDENTITY
 
 
-def test_damaged_directory_is_refused(copy: Path) -> None:
+def test_corrupt_directory_is_rejected(copy: Path) -> None:
     """Otherwise all new nodes would get the corrupt data."""
     wal = next((copy / "log").glob("*.sst"))
     content = bytearray(wal.read_bytes())
@@ -240,7 +240,7 @@ def test_damaged_directory_is_refused(copy: Path) -> None:
         planned(copy)
 
 
-def test_node_of_no_cluster_is_refused(tmp_path: Path) -> None:
+def test_node_without_a_cluster_is_rejected(tmp_path: Path) -> None:
     """It has no data."""
     data_dir = DataDir.open(tmp_path / "data", 2)
     data_dir.close()

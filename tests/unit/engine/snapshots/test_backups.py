@@ -86,7 +86,7 @@ def test_nothing_waits_for_the_disk(bench: Bench) -> None:
     assert bench.replied(read) == b"MANIFEST"
 
 
-def test_what_comes_next_is_read_ahead(bench: Bench) -> None:
+def test_the_next_chunk_is_read_ahead(bench: Bench) -> None:
     """The next request then finds its data. Only one chunk is read ahead."""
     backup_id = bench.begun()
     table = next(file for file in bench.manifest.files if file.is_table)
@@ -108,7 +108,7 @@ def test_only_the_files_of_the_snapshot_are_read(bench: Bench, name: str, offset
         bench.read(bench.begun(), name, offset)
 
 
-def test_what_can_not_be_read_is_told(bench: Bench) -> None:
+def test_a_read_error_is_reported(bench: Bench) -> None:
     """The node continues. Only the client gets an error."""
     backup_id = bench.begun()
     (bench.data_dir.snapshots_path / "1" / "CURRENT").unlink()
@@ -116,7 +116,7 @@ def test_what_can_not_be_read_is_told(bench: Bench) -> None:
         bench.read(backup_id)
 
 
-def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
+def test_no_backup_is_made_while_the_disk_is_low(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
     bench.space.is_low = True
     with pytest.raises(BackupError, match="is low on disk space"):
@@ -125,7 +125,7 @@ def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     assert bench.begun()
 
 
-def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
+def test_abandoned_backup_is_removed(bench: Bench) -> None:
     """It keeps files that would be deleted otherwise."""
     backup_id = bench.begun()
     bench.clock.ns += 50_000_000_000
@@ -170,7 +170,7 @@ def test_only_a_backup_that_its_client_completed_sets_the_time(bench: Bench) -> 
     assert bench.backups.completed_s == bench.clock.wall_ms() // 1000
 
 
-def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
+def test_a_rejected_client_does_not_get_the_next_clients_backup(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each client gets the result of its own request, even if it checks late."""
@@ -196,7 +196,7 @@ def test_empty_node_has_nothing_to_back_up(tmp_path: Path) -> None:
     bench.data_dir.close()
 
 
-def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> None:
+def test_a_disconnected_client_does_not_block_the_next_backup(bench: Bench) -> None:
     """After `raftkv backup` was killed, the next backup was rejected for a minute."""
     is_gone = False
     bench.begun(lambda: is_gone)
@@ -207,7 +207,7 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
     assert len(bench.snapshots()) == 1
 
 
-def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench) -> None:
+def test_a_client_may_continue_with_its_backup_over_another_connection(bench: Bench) -> None:
     """The backup belongs to the connection that has read it last."""
     bench.read(bench.begun(lambda: True))
     with pytest.raises(BackupError, match="another backup is in progress"):

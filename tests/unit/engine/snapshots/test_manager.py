@@ -123,7 +123,7 @@ def exchange_all(leader: Side, follower: Side) -> None:
         is_busy = any([leader.jobs.run(), follower.jobs.run(), leader.sent, follower.sent])
 
 
-def test_log_is_kept_while_a_snapshot_is_made_and_on_its_way(sides: tuple[Side, Side]) -> None:
+def test_log_is_retained_while_a_snapshot_is_created_and_sent(sides: tuple[Side, Side]) -> None:
     """Otherwise the follower would need another snapshot afterwards."""
     leader, _ = sides
     assert leader.manager.needed_index is None
@@ -138,7 +138,7 @@ def test_log_is_kept_while_a_snapshot_is_made_and_on_its_way(sides: tuple[Side, 
     assert leader.manager.needed_index is None
 
 
-def test_log_is_kept_until_the_follower_has_what_was_written_meanwhile(sides: tuple[Side, Side]) -> None:
+def test_log_is_retained_until_the_follower_has_caught_up(sides: tuple[Side, Side]) -> None:
     """`CatchUps`"""
     leader, follower = sides
     leader.manager.send_to(2)
@@ -151,7 +151,7 @@ def test_log_is_kept_until_the_follower_has_what_was_written_meanwhile(sides: tu
         assert leader.manager.needed_index == needed_index
 
 
-def test_who_leads_no_more_keeps_no_log_for_others(sides: tuple[Side, Side]) -> None:
+def test_a_former_leader_retains_no_log_for_followers(sides: tuple[Side, Side]) -> None:
     """The next leader is responsible."""
     leader, follower = sides
     leader.group.commit_index = 25
@@ -162,7 +162,7 @@ def test_who_leads_no_more_keeps_no_log_for_others(sides: tuple[Side, Side]) -> 
     assert leader.manager.needed_index is None
 
 
-def test_who_left_is_sent_nothing_more(sides: tuple[Side, Side]) -> None:
+def test_a_transfer_to_a_removed_member_stops(sides: tuple[Side, Side]) -> None:
     """Its snapshot is removed when no other node is being sent it."""
     leader, _ = sides
     leader.manager.send_to(2)
@@ -190,7 +190,7 @@ def test_no_snapshot_is_made_while_the_disk_is_full(sides: tuple[Side, Side]) ->
 
 
 @pytest.mark.slow
-def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
+def test_follower_without_space_is_offered_current_snapshots_with_backoff(
     sides: tuple[Side, Side], tmp_path: Path
 ) -> None:
     """The first one was kept, and offered again even after FLUSHALL."""
@@ -218,7 +218,7 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
 
 
 @pytest.mark.parametrize("code", SnapshotErrorCode)
-def test_leader_reacts_to_the_code_of_a_refusal_and_not_to_its_text(
+def test_leader_reacts_to_the_code_of_a_rejection_and_not_to_its_text(
     sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, code: SnapshotErrorCode
 ) -> None:
     leader, follower = sides
@@ -241,7 +241,7 @@ def test_leader_reacts_to_the_code_of_a_refusal_and_not_to_its_text(
 
 
 @pytest.mark.parametrize(("last_index", "is_dropped"), [(19, True), (20, False)])
-def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
+def test_follower_drops_its_data_only_if_it_is_missing_a_committed_entry(
     sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, last_index: int, is_dropped: bool
 ) -> None:
     """With that entry it could be elected. It keeps its log and its vote in any case."""
@@ -260,7 +260,7 @@ def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
     assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
 
 
-def test_snapshot_that_the_log_does_not_go_on_behind_is_offered_to_nobody_else(
+def test_snapshot_older_than_the_log_is_not_offered_to_other_followers(
     sides: tuple[Side, Side],
 ) -> None:
     """They would immediately need another. The next snapshot waits until all transfers of this one end."""
@@ -314,9 +314,7 @@ def test_offer_of_an_earlier_term_is_dropped(sides: tuple[Side, Side]) -> None:
     assert (follower.offered, follower.manager.progress()) == ([], {})
 
 
-def test_snapshot_that_came_takes_the_place_of_state_and_log(
-    sides: tuple[Side, Side], tmp_path: Path
-) -> None:
+def test_received_snapshot_replaces_state_and_log(sides: tuple[Side, Side], tmp_path: Path) -> None:
     """Raft Figure 13. The term is durable before the state, and the state before the log begins after it."""
     leader, follower = sides
     leader.manager.send_to(2)
@@ -351,23 +349,23 @@ def catch_ups() -> CatchUps:
     return catch_ups
 
 
-def test_nothing_is_kept_for_nobody() -> None:
+def test_no_log_is_retained_without_followers_catching_up() -> None:
     assert CatchUps(abandon_ms=1000).needed_index is None
 
 
-def test_the_log_is_kept_behind_who_has_least(catch_ups: CatchUps) -> None:
+def test_the_log_is_retained_for_the_slowest_follower(catch_ups: CatchUps) -> None:
     assert catch_ups.needed_index == 100
     catch_ups.update({2: 170, 3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
-def test_a_leader_that_has_not_heard_of_the_snapshot_keeps_what_follows_it(catch_ups: CatchUps) -> None:
+def test_entries_after_an_unacknowledged_snapshot_are_retained(catch_ups: CatchUps) -> None:
     """The follower's reply arrives after the end of the transfer."""
     catch_ups.update({2: 0, 3: 0}, MILLISECOND)
     assert catch_ups.needed_index == 100
 
 
-def test_who_has_what_was_committed_has_caught_up(catch_ups: CatchUps) -> None:
+def test_a_follower_with_the_committed_entries_has_caught_up(catch_ups: CatchUps) -> None:
     catch_ups.update({2: 200, 3: 199}, MILLISECOND)
     assert catch_ups.needed_index == 199
     catch_ups.update({2: 200, 3: 200}, MILLISECOND)
@@ -375,7 +373,7 @@ def test_who_has_what_was_committed_has_caught_up(catch_ups: CatchUps) -> None:
     assert catch_ups.needed_index is None
 
 
-def test_who_gets_no_further_is_waited_for_no_more(catch_ups: CatchUps) -> None:
+def test_a_follower_without_progress_is_dropped(catch_ups: CatchUps) -> None:
     catch_ups.update({2: 101, 3: 150}, 900 * MILLISECOND)
     catch_ups.update({2: 101, 3: 150}, 1000 * MILLISECOND)
     assert catch_ups.needed_index == 101
@@ -383,17 +381,17 @@ def test_who_gets_no_further_is_waited_for_no_more(catch_ups: CatchUps) -> None:
     assert catch_ups.needed_index is None
 
 
-def test_who_left_is_waited_for_no_more(catch_ups: CatchUps) -> None:
+def test_a_removed_follower_is_dropped(catch_ups: CatchUps) -> None:
     catch_ups.update({3: 150}, MILLISECOND)
     assert catch_ups.needed_index == 150
 
 
-def test_another_leader_sees_to_its_own(catch_ups: CatchUps) -> None:
+def test_catch_ups_are_cleared_on_a_leader_change(catch_ups: CatchUps) -> None:
     catch_ups.update({}, MILLISECOND)
     assert catch_ups.needed_index is None
 
 
-def test_a_damaged_state_is_not_offered(sides: tuple[Side, Side]) -> None:
+def test_a_corrupt_state_is_not_offered(sides: tuple[Side, Side]) -> None:
     """A follower without space deletes its own data because of an offer."""
     leader, _ = sides
     flip_bit(largest_table(leader.data_dir.state_path))
@@ -404,7 +402,7 @@ def test_a_damaged_state_is_not_offered(sides: tuple[Side, Side]) -> None:
 
 
 @pytest.mark.parametrize("has_matching_digests", [True, False])
-def test_a_follower_rejects_damage_that_the_leader_missed_and_the_leader_suspects_its_files(
+def test_a_follower_rejects_corruption_that_the_leader_missed_and_the_leader_suspects_its_files(
     sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, has_matching_digests: bool
 ) -> None:
     """The bit flips after the leader's check, and before or after it computes the digests."""
@@ -424,7 +422,7 @@ def test_a_follower_rejects_damage_that_the_leader_missed_and_the_leader_suspect
 
 
 @pytest.mark.parametrize("does_it_help", [True, False])
-def test_damaged_tables_make_way_for_a_snapshot_only_if_it_fits_then(
+def test_corrupt_tables_are_deleted_only_if_the_snapshot_then_fits(
     sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, does_it_help: bool
 ) -> None:
     leader, follower = sides

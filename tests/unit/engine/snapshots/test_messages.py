@@ -43,7 +43,7 @@ messages: st.SearchStrategy[SnapshotMessage] = st.one_of(
 
 
 @given(messages)
-def test_every_message_comes_back_as_it_was(message: SnapshotMessage) -> None:
+def test_every_message_round_trips(message: SnapshotMessage) -> None:
     """The table in `raftkv.engine.snapshots.messages`."""
     assert decode(encode(message)) == message
 
@@ -74,15 +74,15 @@ def test_encoding_is_that_of_earlier_releases(message: SnapshotMessage, kind: in
 
 
 @given(messages, st.data())
-def test_what_is_cut_or_spoiled_raises_nothing_but_protocol_error(
+def test_truncated_or_corrupt_messages_raise_only_protocol_error(
     message: SnapshotMessage, data: st.DataObject
 ) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
     body = bytearray(encode(message))
     body[data.draw(st.integers(0, len(body) - 1))] ^= data.draw(st.integers(0, 255))
-    for spoiled in (bytes(body), bytes(body[: data.draw(st.integers(0, len(body)))])):
+    for corrupt in (bytes(body), bytes(body[: data.draw(st.integers(0, len(body)))])):
         try:
-            decode(spoiled)
+            decode(corrupt)
         except ProtocolError:
             continue
 
@@ -112,7 +112,7 @@ def test_garbage_is_named(body: bytes, reason: str) -> None:
         decode(body)
 
 
-def test_a_chunk_knows_whether_its_data_are_intact() -> None:
+def test_a_chunk_verifies_its_checksum() -> None:
     """The checksum is computed where the data is read."""
     chunk = make_chunk(ID, "a", 7, b"data")
     assert chunk.is_intact

@@ -29,7 +29,7 @@ def link(rig: Rig, to: int = 2) -> Link:
     return rig.links[1, to]
 
 
-def want(
+def request_chunk(
     offset: int, length: int = 64, *, name: str = "a", done: int = 0, of: MemorySource = SOURCE
 ) -> ChunkRequest:
     return ChunkRequest(of.snapshot_id, name, offset, length, done)
@@ -45,12 +45,12 @@ def kinds(rig: Rig, to: int = 2) -> list[str]:
     return [type(message).__name__ for message in sent(rig, to)]
 
 
-def test_an_offer_says_what_the_follower_has_to_know() -> None:
+def test_an_offer_contains_the_transfer_parameters() -> None:
     """Its window and chunks are within the leader's limits."""
     assert sent(offered(term=7)) == [Offer(SOURCE.snapshot_id, 7, 1, 1, 0, 4, 64, SOURCE.manifest.encode())]
 
 
-def test_an_offer_is_repeated_only_after_a_silence() -> None:
+def test_an_offer_is_repeated_only_after_a_timeout() -> None:
     """The offer may have been lost, or the follower was restarted."""
     rig = offered()
     assert kinds(rig) == ["Offer"]
@@ -79,7 +79,7 @@ def test_an_offer_that_the_link_did_not_take_is_tried_at_every_tick() -> None:
 def test_the_same_offer_again_changes_nothing() -> None:
     """The core requests a snapshot in each Ready."""
     rig = offered()
-    rig.deliver_message(2, 1, want(0, done=9))
+    rig.deliver_message(2, 1, request_chunk(0, done=9))
     rig.offer(1, 2, SOURCE)
     assert kinds(rig) == ["Offer"]
     assert rig.senders[1].progress()[2].bytes_done == 9
@@ -88,7 +88,7 @@ def test_the_same_offer_again_changes_nothing() -> None:
 def test_a_newer_snapshot_or_term_replaces_the_offer() -> None:
     """Offers are numbered, so late ones are recognized."""
     rig = offered()
-    rig.deliver_message(2, 1, want(0))
+    rig.deliver_message(2, 1, request_chunk(0))
     rig.offer(1, 2, OTHER)
     rig.offer(1, 2, OTHER, term=2)
     offers = [message for message in sent(rig) if isinstance(message, Offer)]
@@ -99,16 +99,16 @@ def test_a_newer_snapshot_or_term_replaces_the_offer() -> None:
     ]
     rig.reads[1].work()  # the result of the first order
     assert sent(rig) == []
-    rig.deliver_message(2, 1, want(64))
+    rig.deliver_message(2, 1, request_chunk(64))
     (refusal,) = sent(rig)
     assert isinstance(refusal, Refuse)
 
 
-def test_a_want_is_answered_by_its_bytes() -> None:
+def test_a_chunk_request_returns_its_bytes() -> None:
     """The last chunk of a file is shorter."""
     rig = offered()
     sent(rig)
-    for asked in (want(0), want(192, 8), want(0, 64, name="b")):
+    for asked in (request_chunk(0), request_chunk(192, 8), request_chunk(0, 64, name="b")):
         rig.deliver_message(2, 1, asked)
     rig.reads[1].work(3)
     assert [(each.name, each.offset, bytes(each.data), each.is_intact) for each in sent(rig)] == [  # type: ignore[attr-defined]
@@ -118,40 +118,40 @@ def test_a_want_is_answered_by_its_bytes() -> None:
     ]
 
 
-def test_a_want_that_came_twice_is_read_once() -> None:
+def test_a_duplicate_chunk_request_is_read_once() -> None:
     """In every state of the first request: queued, being read, ready to send."""
     rig = offered()
     sent(rig)
     link(rig).is_up = False
     for _ in range(2):
-        rig.deliver_message(2, 1, want(0))
+        rig.deliver_message(2, 1, request_chunk(0))
     rig.reads[1].work(9)
-    rig.deliver_message(2, 1, want(0))
+    rig.deliver_message(2, 1, request_chunk(0))
     assert not rig.reads[1].waiting
     link(rig).is_up = True
     rig.pass_time()
     assert kinds(rig) == ["Chunk"]
 
 
-def test_wants_above_the_window_are_left_to_be_asked_again() -> None:
+def test_chunk_requests_beyond_the_window_are_dropped() -> None:
     """A follower can't make the leader store more requests."""
     rig = Rig(leaders=[1], followers=[2])
     source = MemorySource({"a": bytes(10_000)})
     rig.offer(1, 2, source)
     for count in range(100):
-        rig.deliver_message(2, 1, want(64 * count, of=source))
+        rig.deliver_message(2, 1, request_chunk(64 * count, of=source))
         rig.check_bounds()
     assert len(rig.senders[1]._transfers[2].wants) == 4
 
 
-def test_nothing_is_read_ahead_of_a_link_that_takes_nothing() -> None:
+def test_a_blocked_link_stops_read_ahead() -> None:
     """The memory for chunks is limited. Reading continues when the link has space."""
     rig = Rig(leaders=[1], followers=[2], limits=replace(LIMITS, window_chunks=8))
     link(rig).frames_max = 1
     source = MemorySource({"a": bytes(10_000)})
     rig.offer(1, 2, source)
     for count in range(8):
-        rig.deliver_message(2, 1, want(64 * count, of=source))
+        rig.deliver_message(2, 1, request_chunk(64 * count, of=source))
     rig.reads[1].work(99)
     rig.pass_time(5)
     assert not rig.reads[1].waiting
@@ -167,15 +167,15 @@ def test_nothing_is_read_ahead_of_a_link_that_takes_nothing() -> None:
 @pytest.mark.parametrize(
     "wrong",
     [
-        want(0, name="nosuch"),
-        want(0, name="../../etc/passwd"),
-        want(0, 0),
-        want(0, 65),
-        want(190, 20),
-        want(1 << 60, 10),
+        request_chunk(0, name="nosuch"),
+        request_chunk(0, name="../../etc/passwd"),
+        request_chunk(0, 0),
+        request_chunk(0, 65),
+        request_chunk(190, 20),
+        request_chunk(1 << 60, 10),
     ],
 )
-def test_a_want_that_no_follower_has_raises(wrong: ChunkRequest) -> None:
+def test_an_invalid_chunk_request_raises(wrong: ChunkRequest) -> None:
     """The connection is closed. Only files in the snapshot can be read."""
     rig = offered()
     with pytest.raises(ProtocolError, match="node 2 requested"):
@@ -183,14 +183,14 @@ def test_a_want_that_no_follower_has_raises(wrong: ChunkRequest) -> None:
     assert not rig.reads[1].waiting
 
 
-def test_who_was_offered_nothing_is_refused() -> None:
+def test_a_request_without_an_offer_is_rejected() -> None:
     """The follower stops its requests, and waits for an offer."""
     rig = offered()
-    rig.deliver_message(3, 1, want(0))
+    rig.deliver_message(3, 1, request_chunk(0))
     (refusal,) = sent(rig, 3)
     assert refusal == Refuse(SOURCE.snapshot_id, "node 1 has no such snapshot for node 3")
     rig.senders[1].keep_only(set())
-    rig.deliver_message(2, 1, want(0))
+    rig.deliver_message(2, 1, request_chunk(0))
     assert kinds(rig) == ["Offer", "Refuse"]
     for late in (Done(SOURCE.snapshot_id), KeepAlive(SOURCE.snapshot_id, 1), Decline(SOURCE.snapshot_id, "")):
         rig.deliver_message(2, 1, late)
@@ -198,20 +198,20 @@ def test_who_was_offered_nothing_is_refused() -> None:
     assert rig.ended[1] == []
 
 
-def test_a_snapshot_that_can_not_be_read_any_more_is_refused_and_ended() -> None:
+def test_a_snapshot_that_cannot_be_read_any_more_is_rejected_and_ended() -> None:
     """The owner makes another snapshot."""
     source = MemorySource({"a": b"abc"})
     rig = Rig(leaders=[1], followers=[2])
     rig.offer(1, 2, source)
-    rig.deliver_message(2, 1, want(0, 2, of=source))
-    rig.deliver_message(2, 1, want(2, 1, of=source))
+    rig.deliver_message(2, 1, request_chunk(0, 2, of=source))
+    rig.deliver_message(2, 1, request_chunk(2, 1, of=source))
     source.is_gone = True
     rig.reads[1].work(2)
     assert kinds(rig) == ["Offer", "Refuse"]
     assert [code for _, _, code in rig.ended[1]] == [SnapshotErrorCode.CORRUPT]
 
 
-def test_the_end_of_a_transfer_is_told_once() -> None:
+def test_the_end_of_a_transfer_is_reported_once() -> None:
     """The owner then removes the snapshot."""
     rig = offered()
     for _ in range(2):
@@ -221,7 +221,7 @@ def test_the_end_of_a_transfer_is_told_once() -> None:
     assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER), (3, "no space", SnapshotErrorCode.NO_SPACE)]
 
 
-def test_a_follower_that_is_silent_for_too_long_is_given_up() -> None:
+def test_an_unresponsive_follower_times_out() -> None:
     """An unused snapshot needs disk space."""
     rig = offered()
     rig.pass_time(ABANDON_TICKS - 1)
@@ -231,7 +231,7 @@ def test_a_follower_that_is_silent_for_too_long_is_given_up() -> None:
     assert rig.senders[1].progress() == {}
 
 
-def test_followers_take_turns() -> None:
+def test_followers_are_served_round_robin() -> None:
     """A follower with many requests must not delay the others."""
     rig = offered()
     other = MemorySource({"a": bytes(200)})
@@ -241,7 +241,7 @@ def test_followers_take_turns() -> None:
     rig.senders[1]._bucket.take(1)  # closed for nearly a second
     for follower in (2, 3):
         for place in (0, 64, 128):
-            rig.deliver_message(follower, 1, want(place, of=SOURCE if follower == 2 else other))
+            rig.deliver_message(follower, 1, request_chunk(place, of=SOURCE if follower == 2 else other))
     rig.senders[1]._bucket = TokenBucket(0)
     link(rig, 2).frames = link(rig, 3).frames = []  # one list, in the order in which they are sent
     rig.pass_time()
@@ -250,7 +250,7 @@ def test_followers_take_turns() -> None:
     assert sources == [SOURCE.snapshot_id, other.snapshot_id] * 3
 
 
-def test_the_rate_bounds_what_all_followers_get() -> None:
+def test_the_rate_limit_is_shared_by_all_followers() -> None:
     """6400 bytes per second allow one chunk in each tick, after the first burst."""
     rig = Rig(leaders=[1], followers=[2], limits=replace(LIMITS, rate_bytes=6400))
     link(rig).frames_max = 10_000
@@ -260,7 +260,7 @@ def test_the_rate_bounds_what_all_followers_get() -> None:
     place = chunks = 0
     for _ in range(200):
         while len(rig.senders[1]._transfers[2].wants) < 4:
-            rig.deliver_message(2, 1, want(place, of=source))
+            rig.deliver_message(2, 1, request_chunk(place, of=source))
             place += 64
         rig.reads[1].work(99)
         chunks += len(sent(rig))
@@ -268,12 +268,12 @@ def test_the_rate_bounds_what_all_followers_get() -> None:
     assert 200 <= chunks <= 206
 
 
-def test_a_follower_that_waits_for_the_rate_is_neither_given_up_nor_offered_anything_again() -> None:
+def test_a_throttled_follower_gets_no_timeout_or_repeated_offer() -> None:
     """It requests the end of a snapshot, and gets a chunk each second."""
     rig = offered(rate_bytes=64)
     sent(rig)
     for place in (0, 64, 128, 192):
-        rig.deliver_message(2, 1, want(place, min(64, 200 - place)))
+        rig.deliver_message(2, 1, request_chunk(place, min(64, 200 - place)))
     rig.reads[1].work()
     ticks = 0
     while len(rig.senders[1]._transfers[2].wants):
@@ -285,7 +285,7 @@ def test_a_follower_that_waits_for_the_rate_is_neither_given_up_nor_offered_anyt
     assert rig.ended[1] == []
 
 
-def test_a_bucket_does_not_save_up_while_nothing_goes() -> None:
+def test_an_idle_bucket_does_not_accumulate_tokens() -> None:
     """A transfer that begins after an hour also begins with a short burst."""
     bucket = TokenBucket(1000)
     for now_ns in (0, 3_600_000 * MILLISECOND):

@@ -92,7 +92,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("seed", seeds(150))
-def test_every_transfer_ends_and_brings_the_same_bytes(seed: int) -> None:
+def test_every_transfer_completes_with_identical_bytes(seed: int) -> None:
     """Lost, repeated and reordered frames, broken links, killed processes, newer offers, other leaders."""
     storm = Storm(seed)
     rig = storm.rig
@@ -146,7 +146,7 @@ def test_a_transfer_is_seen_at_both_ends_while_it_runs() -> None:
     assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER)]
 
 
-def test_a_snapshot_of_empty_files_or_none_is_one_too() -> None:
+def test_a_snapshot_with_empty_or_no_files_is_transferred() -> None:
     """Nothing is requested, but the snapshot is verified."""
     for files in ({}, {"a": b""}):
         rig = Rig(leaders=[1], followers=[2])

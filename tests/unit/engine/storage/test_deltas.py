@@ -17,7 +17,7 @@ TEXTS = st.text("ab", max_size=80).map(str.encode) | st.binary(max_size=80)
 
 
 @given(TEXTS, TEXTS, TEXTS, TEXTS, st.binary(max_size=30))
-def test_a_splice_turns_its_base_into_the_row(
+def test_a_delta_turns_its_base_into_the_row(
     left: bytes, old: bytes, new: bytes, right: bytes, head: bytes
 ) -> None:
     base, row = bytes(len(head)) + left + old + right, head + left + new + right
@@ -29,7 +29,7 @@ def test_a_splice_turns_its_base_into_the_row(
 @given(
     st.integers(24, 5000), st.integers(0, 100), st.binary(max_size=100), st.binary(min_size=24, max_size=24)
 )
-def test_a_splice_carries_no_more_than_the_head_and_the_new_bytes(
+def test_a_delta_carries_no_more_than_the_head_and_the_new_bytes(
     pos: int, removed_bytes: int, new: bytes, head: bytes
 ) -> None:
     base = Random(pos).randbytes(5000)
@@ -39,7 +39,7 @@ def test_a_splice_carries_no_more_than_the_head_and_the_new_bytes(
 
 
 @given(st.integers(24, 999), st.integers(1, 255))
-def test_a_base_that_differs_in_a_kept_byte_is_refused(pos: int, flipped: int) -> None:
+def test_a_base_that_differs_in_a_kept_byte_is_rejected(pos: int, flipped: int) -> None:
     base = Random(0).randbytes(1000)
     delta = delta_of(b"k", base, base[:500] + b"new" + base[500:])
     assert delta is not None
@@ -47,7 +47,7 @@ def test_a_base_that_differs_in_a_kept_byte_is_refused(pos: int, flipped: int) -
         resolve(delta, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
 
 
-def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
+def test_a_delta_is_rejected_without_a_base_and_a_second_time() -> None:
     base = Random(0).randbytes(1000)
     delta = delta_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
     assert delta is not None
@@ -72,13 +72,13 @@ def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
             assert len(delta.middle) <= len(new)
 
 
-def test_a_row_that_is_mostly_new_gets_no_splice() -> None:
+def test_a_row_that_is_mostly_new_gets_no_delta() -> None:
     base = Random(0).randbytes(1000)
     assert delta_of(b"k", base, base[:400] + bytes(600)) is None
 
 
 @given(st.lists(st.text("ab", min_size=1, max_size=7).map(str.encode)))
-def test_the_keys_of_splices_survive_the_log(row_keys: list[bytes]) -> None:
+def test_the_keys_of_deltas_survive_the_log(row_keys: list[bytes]) -> None:
     deltas = [Delta(row_key, b"head", 4, b"middle", 5, 6) for row_key in row_keys]
     payload = decode_payload(encode_payload(Payload(1, 1, Changes(deltas=deltas))))
     assert list(payload.changes.deltas) == deltas

@@ -63,7 +63,7 @@ def test_the_identity_saved_last_is_found_again(tmp_path: Path) -> None:
     directory.close()
 
 
-def test_a_directory_in_use_is_refused_until_it_is_closed(tmp_path: Path) -> None:
+def test_a_directory_in_use_is_rejected_until_it_is_closed(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, 1)
     assert refusal_of(tmp_path) == f"in use by process {os.getpid()}"
     directory.close()
@@ -82,7 +82,7 @@ def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
     DataDir.open(tmp_path, 1).close()
 
 
-def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
+def test_another_nodes_directory_is_rejected(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, 1)
     directory.save_identity(NEW)
     directory.close()
@@ -103,7 +103,7 @@ def test_a_cluster_version_is_in_force_in_the_directory_before_it_is_stored(tmp_
     DataDir.open(tmp_path, 1).close()
 
 
-def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that_it_needs(
+def test_a_directory_of_a_newer_cluster_version_is_rejected_with_the_release_that_it_needs(
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
@@ -113,7 +113,7 @@ def test_a_directory_of_a_newer_cluster_version_is_refused_with_the_release_that
     assert not (tmp_path / "LOCK").exists()
 
 
-def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Path) -> None:
+def test_a_corrupt_format_file_is_distinguished_from_a_newer_format(tmp_path: Path) -> None:
     """A node recovers from corruption automatically, but must not touch a newer release's directory."""
     (tmp_path / "log").mkdir()
     (tmp_path / "IDENTITY").touch()
@@ -137,7 +137,7 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
     assert not is_data_loss(), "the directory may belong to another program"
 
 
-def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_foreign_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     assert refusal_of(tmp_path) == (
         "not a raftkv data directory (contains 'photos' but no FORMAT file); use an empty one"
@@ -145,21 +145,21 @@ def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["photos"]
 
 
-def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_directory_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("x")
     assert refusal_of(path) == "not a directory"
 
 
 @pytest.mark.parametrize("data", ["log", "state", "state-3", "STATE", "incoming", "snapshots"])
-def test_data_without_an_identity_is_refused(tmp_path: Path, data: str) -> None:
+def test_data_without_an_identity_is_rejected(tmp_path: Path, data: str) -> None:
     """The node would bootstrap another cluster, or join one as if it had never voted."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / data).mkdir()
     assert refusal_of(tmp_path) == (f"contains {data} but no IDENTITY file; restore that file")
 
 
-def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(
+def test_node_that_failed_before_it_had_an_identity_allows_a_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, because the disk was full."""
@@ -281,9 +281,7 @@ identities = st.builds(
 
 
 @given(identity=identities)
-def test_any_identity_is_read_back_as_it_was(
-    tmp_path_factory: pytest.TempPathFactory, identity: Identity
-) -> None:
+def test_any_identity_round_trips(tmp_path_factory: pytest.TempPathFactory, identity: Identity) -> None:
     path = tmp_path_factory.mktemp("node")
     directory = DataDir.open(path, 1)
     directory.save_identity(identity)
@@ -294,7 +292,7 @@ def test_any_identity_is_read_back_as_it_was(
 
 
 @given(data=st.data())
-def test_a_damaged_identity_is_refused_or_unchanged(
+def test_a_corrupt_identity_is_rejected_or_unchanged(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     """After a flipped bit or a cut, the result is the same identity or the documented exception."""
@@ -331,14 +329,14 @@ def test_a_damaged_identity_is_refused_or_unchanged(
         b'{"node_id": 1e999, "members": [], "checksum": ""}',
     ],
 )
-def test_an_identity_of_another_shape_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_an_identity_of_another_shape_is_rejected(tmp_path: Path, content: bytes) -> None:
     """A wrong type, an infinite number, or too many levels of nesting."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / "IDENTITY").write_bytes(content)
     assert refusal_of(tmp_path).startswith("IDENTITY file is corrupt: ")
 
 
-def test_names_that_a_killed_start_left_are_durable_before_anything_is_in_them(tmp_path: Path) -> None:
+def test_directories_left_by_a_killed_startup_are_synced_before_use(tmp_path: Path) -> None:
     """The killed process created the directories, and a power loss could still undo that."""
     path = tmp_path / "data"
     DataDir.open(path, 1).close()
@@ -355,7 +353,7 @@ def test_names_that_a_killed_start_left_are_durable_before_anything_is_in_them(t
     opened.close()
 
 
-def test_full_disk_gets_the_room_that_was_set_aside_at_the_start(
+def test_reserved_space_is_released_at_startup_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Files of an interrupted compaction filled the disk and were never deleted, so no start succeeded."""
@@ -377,7 +375,7 @@ def test_full_disk_gets_the_room_that_was_set_aside_at_the_start(
     assert not (tmp_path / "RESERVE").exists()
 
 
-def test_space_that_cannot_be_set_aside_does_not_stop_the_node(
+def test_failure_to_reserve_space_does_not_stop_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Another program may fill the disk at this moment, or the node's user may have a quota."""

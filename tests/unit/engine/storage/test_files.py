@@ -20,7 +20,7 @@ def test_a_file_is_made_and_replaced(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_directory_is_made_with_all_above_it_durably(
+def test_a_directory_and_its_parents_are_created_durably(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name is stored in the parent directory. A power loss may undo any that was not synced."""
@@ -37,7 +37,7 @@ def test_a_directory_is_made_with_all_above_it_durably(
     assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
 
 
-def test_what_replaces_a_secret_is_never_open_to_others(
+def test_the_replacement_of_a_private_file_is_never_readable_by_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A file with a password keeps its mode. The new file has it before it has any content."""

@@ -164,7 +164,7 @@ def pending_over(count: int) -> tuple[MemoryRows, WriteBatch]:
     return store, WriteBatch(store)
 
 
-def test_a_row_counts_once_with_its_newest_value() -> None:
+def test_a_row_counts_once_with_its_latest_value() -> None:
     _, pending = pending_over(0)
     pending.size_bytes_max = ROW_BYTES + 1001
     for size_bytes in 1000, 5, 1000, 7:
@@ -177,7 +177,7 @@ def test_a_row_counts_once_with_its_newest_value() -> None:
     assert (pending.get(b"k"), pending.size_bytes) == (bytes(7), ROW_BYTES + 8)
 
 
-def test_a_splice_is_based_on_the_row_before_its_entry() -> None:
+def test_a_delta_is_based_on_the_row_before_its_entry() -> None:
     store = MemoryRows()
     store.rows[b"k"] = base = Random(0).randbytes(1000)
     leader = Overlay(store)

@@ -23,7 +23,7 @@ def space(free_mb: int, *, disk_mb: int = 100_000, floor_mb: int = 256) -> tuple
     return DiskSpace(lambda: usage, RuntimeSettings(EngineConfig(disk_free_min=floor_mb * MB))), usage
 
 
-def test_a_disk_is_short_below_the_floor() -> None:
+def test_a_disk_is_low_below_the_floor() -> None:
     """disk_free_min"""
     assert space(255)[0].is_low
     assert not space(256)[0].is_low
@@ -36,7 +36,7 @@ def test_the_floor_is_at_most_a_quarter_of_the_disk() -> None:
     assert space(99, disk_mb=400)[0].is_low
 
 
-def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
+def test_a_low_disk_recovers_a_quarter_above_the_floor() -> None:
     """Otherwise the node would flap between rejecting and accepting writes."""
     disk, usage = space(200)
     usage.free_bytes = 319 * MB
@@ -60,7 +60,7 @@ def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
         (93, DiskPressure.FULL, True),
     ],
 )
-def test_writes_leave_room_for_a_flush_and_a_compaction(
+def test_writes_leave_space_for_a_flush_and_a_compaction(
     free_mb: int, disk_pressure: DiskPressure, is_exhausted: bool
 ) -> None:
     usage = DiskUsage(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
@@ -69,7 +69,7 @@ def test_writes_leave_room_for_a_flush_and_a_compaction(
 
 
 @pytest.mark.parametrize(("log_mb", "needed_mb"), [(0, 64), (16, 80), (1000, 96)])
-def test_entries_leave_room_for_a_flush_of_the_log(log_mb: int, needed_mb: int) -> None:
+def test_entries_leave_space_for_a_flush_of_the_log(log_mb: int, needed_mb: int) -> None:
     disk, usage = space(needed_mb)
     usage.log_bytes = log_mb * MB
     disk.sample()
@@ -78,12 +78,12 @@ def test_entries_leave_room_for_a_flush_of_the_log(log_mb: int, needed_mb: int) 
     assert (was_exhausted, disk.is_exhausted) == (False, True)
 
 
-def test_no_floor_means_never_short() -> None:
+def test_no_floor_means_never_low() -> None:
     """disk_free_min 0"""
     assert not space(0, floor_mb=0)[0].is_low
 
 
-def test_a_real_disk_can_be_looked_at(tmp_path: Path) -> None:
+def test_a_real_disk_can_be_measured(tmp_path: Path) -> None:
     """statvfs"""
     usage = disk_usage_of(tmp_path)
     assert 0 < usage.free_bytes <= usage.disk_bytes
@@ -111,7 +111,7 @@ def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
     ("free_mb", "log_mb", "is_low", "retention_mb"),
     [(2256, 900, False, 1000), (500, 900, False, 0), (500, 64, True, 0), (255, 9000, True, 0)],
 )
-def test_retained_log_counts_as_room_for_a_compaction_but_not_for_the_floor(
+def test_retained_log_counts_as_space_for_a_compaction_but_not_for_the_floor(
     free_mb: int, log_mb: int, is_low: bool, retention_mb: int
 ) -> None:
     disk, usage = space(free_mb)

@@ -119,7 +119,7 @@ def test_request_during_a_sync_waits_for_the_next_one(driven: Driven) -> None:
     assert driven.reports.wait_synced() == 2
 
 
-def test_one_sync_covers_all_that_was_asked_meanwhile(driven: Driven) -> None:
+def test_one_sync_covers_all_pending_requests(driven: Driven) -> None:
     """Group commit: the latest ticket is reported, once for each sync."""
     driven.writer.request(1)
     driven.sync.wait_begun()
@@ -142,7 +142,7 @@ def test_requests_take_no_memory_while_a_sync_takes_long(driven: Driven) -> None
     assert driven.writer._wakes.qsize() == 1
 
 
-def test_nothing_is_synced_unasked(driven: Driven) -> None:
+def test_nothing_is_synced_without_a_request(driven: Driven) -> None:
     """Contract: an idle writer does not sync, also not in close."""
     driven.writer.request(1)
     driven.sync.end()
@@ -182,7 +182,7 @@ def test_failed_sync_is_reported_once_and_never_followed_by_another(driven: Driv
     assert driven.reports.is_empty()
 
 
-def test_failure_that_the_sync_named_is_reported_as_it_is(driven: Driven) -> None:
+def test_storage_failure_is_reported_unchanged(driven: Driven) -> None:
     """Contract: a StorageFailure already says what was attempted."""
     failure = StorageFailure("fsync of the Raft log", "I/O error")
     driven.writer.request(1)
@@ -190,7 +190,7 @@ def test_failure_that_the_sync_named_is_reported_as_it_is(driven: Driven) -> Non
     assert driven.reports.wait_failure() is failure
 
 
-def test_failing_report_stops_the_writer_and_is_told() -> None:
+def test_failing_callback_stops_the_writer_and_is_reported() -> None:
     """Without the report, the node would wait forever."""
     reports = Reports()
 
@@ -255,7 +255,7 @@ def test_jobs_are_done_in_their_order_and_reported_on_the_loop() -> None:
     assert reports == [*((number, "jobs") for number in range(5)), ZeroDivisionError]
 
 
-def test_after_a_failure_nothing_is_done_any_more() -> None:
+def test_no_job_runs_after_a_failure() -> None:
     """The node stops. A later job could depend on the failed one."""
     failures: list[BaseException] = []
     has_failed = threading.Event()

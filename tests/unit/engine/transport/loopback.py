@@ -91,7 +91,7 @@ class Node:
     snapshots: list[tuple[int, bytes]] = field(default_factory=list)
     published: list[tuple[int, bytes]] = field(default_factory=list)
     #: New addresses that nodes have announced.
-    told: list[tuple[int, Address]] = field(default_factory=list)
+    announced: list[tuple[int, Address]] = field(default_factory=list)
 
     def welcomes_peers(self, hello: Hello) -> PeerRefusal | None:
         node_id = hello.sender.node_id
@@ -155,7 +155,7 @@ class Net:
                 on_messages=lambda *run: node.received.append(run),
                 on_snapshot=lambda *frame: node.snapshots.append(frame),
                 on_pubsub=lambda *frame: node.published.append(frame),
-                on_peer_address=lambda *news: node.told.append(news),
+                on_peer_address=lambda *announcement: node.announced.append(announcement),
             ),
         )
         return node

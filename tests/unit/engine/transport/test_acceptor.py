@@ -49,7 +49,7 @@ def test_a_new_certificate_and_ca_hold_for_new_connections_only(loop: str, tmp_p
     run_on(loop, main())
 
 
-def test_wrong_clients_are_told_why_and_logged(
+def test_invalid_clients_get_a_reason_and_are_logged(
     loop: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ca, other = Authority(tmp_path / "ca"), Authority(tmp_path / "other")
@@ -130,7 +130,7 @@ def test_a_stalled_handshake_times_out(
 
 
 @pytest.mark.needs_linux("connects from 127.0.0.2")
-def test_stalled_handshakes_of_one_host_make_room_for_others(loop: str, tmp_path: Path) -> None:
+def test_stalled_handshakes_of_one_host_do_not_block_others(loop: str, tmp_path: Path) -> None:
     ca = Authority(tmp_path)
 
     async def main() -> None:
@@ -159,7 +159,7 @@ def test_a_burst_of_clients_waits_and_loses_none(loop: str, tmp_path: Path) -> N
 
 
 @pytest.mark.needs_linux("macOS drops a connection that it can't accept")
-def test_without_a_file_left_to_open_the_port_pauses(loop: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_accepting_pauses_when_file_descriptors_run_out(loop: str, caplog: pytest.LogCaptureFixture) -> None:
     """The waiting client is served afterwards."""
 
     async def main() -> None:

@@ -17,7 +17,7 @@ from tests.support.certificates import Authority, write_private
 
 
 @pytest.mark.parametrize("year", [2020, 2049, 2050])
-def test_expiry_is_known_by_file_and_is_no_error(tmp_path: Path, year: int) -> None:
+def test_expiry_is_known_by_file_and_is_not_an_error(tmp_path: Path, year: int) -> None:
     """RFC 5280 §4.1.2.5: years have four digits from 2050 on. Connections do check the time."""
     ca, end = Authority(tmp_path), datetime(year, 3, 4, 5, 6, 7, tzinfo=UTC)
     files = ca.issue(not_after=end)

@@ -29,7 +29,7 @@ def others(net: Net, node_id: int) -> dict[int, Address]:
     return {peer: at for peer, at in net.addresses.items() if peer != node_id}
 
 
-def test_an_added_peer_is_dialed_and_let_in_while_the_others_links_stay(with_any_net: WithNet) -> None:
+def test_an_added_peer_connects_without_disturbing_other_links(with_any_net: WithNet) -> None:
     """thesis §4.1: a node is added while the cluster runs."""
 
     async def body(net: Net) -> None:
@@ -121,7 +121,7 @@ def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_any_net:
     with_any_net(body)
 
 
-def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_any_net: WithNet) -> None:
+def test_an_unknown_dialer_announces_its_address(with_any_net: WithNet) -> None:
     """A new member may connect to a follower that does not have the membership entry yet."""
 
     async def body(net: Net) -> None:
@@ -130,8 +130,8 @@ def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_an
         await net.listen(2)
         second = net.start(2)
         await eventually(lambda: second.transport.is_connected(1))
-        assert set(first.told) == {(2, net.addresses[2])}
-        first.transport.set_peers(dict(first.told))
+        assert set(first.announced) == {(2, net.addresses[2])}
+        first.transport.set_peers(dict(first.announced))
         await eventually(lambda: first.transport.is_connected(2))
         send(first, 2)
         send(second, 1)
@@ -140,17 +140,17 @@ def test_a_dialer_that_nobody_knows_yet_says_where_it_can_be_dialed_back(with_an
     with_any_net(body)
 
 
-def test_an_address_that_is_known_is_no_news(with_any_net: WithNet) -> None:
+def test_a_known_address_is_not_reported_again(with_any_net: WithNet) -> None:
     """Every link announces it at every start."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        assert first.told == second.told == []
+        assert first.announced == second.announced == []
 
     with_any_net(body)
 
 
-def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
+def test_the_address_callback_may_change_the_peers(with_any_net: WithNet) -> None:
     """`on_peer_address` may call `set_peers`, to add the dialer or to reject it."""
 
     async def body(net: Net) -> None:
@@ -178,7 +178,7 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
-def test_a_removed_node_is_cut_off_and_learns_why(
+def test_a_removed_node_is_disconnected_with_a_reason(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     removed: set[int] = set()
@@ -207,7 +207,7 @@ def test_a_removed_node_is_cut_off_and_learns_why(
     assert any("closed: node 2 was removed from the cluster" in text for text in caplog.messages)
 
 
-def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> None:
+def test_any_request_can_be_sent_to_any_address(with_net: WithNet) -> None:
     """A joining node knows one address, but no id."""
 
     async def body(net: Net) -> None:
@@ -225,7 +225,7 @@ def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> Non
 
 
 @pytest.mark.parametrize("nowhere", [("a" * 200, 7), (HOST, 65_536), (HOST, -1)])
-def test_what_can_be_no_address_is_like_any_other_that_leads_nowhere(
+def test_an_invalid_address_is_treated_as_unreachable(
     with_net: WithNet, caplog: pytest.LogCaptureFixture, nowhere: Address
 ) -> None:
     """The address may come from a peer or an invitation. Resolvers raise other errors than OSError for it."""

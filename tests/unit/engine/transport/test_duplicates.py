@@ -63,7 +63,7 @@ def test_a_duplicate_does_not_disturb_an_idle_original(
         await asyncio.sleep(3)
         assert (first.transport.status(2), original.status(1)) == before
         assert not clone.transport.status(1).conn_oks
-        assert not first.told
+        assert not first.announced
 
     run(body)
     assert "rejected a duplicate process at clone: node 2 is already running" in caplog.text
@@ -106,7 +106,7 @@ def test_the_watchdog_answers_for_a_busy_original() -> None:
 
 
 @pytest.mark.parametrize(("is_half_open", "seconds"), [(False, 0.3), (True, 2.4)])
-def test_a_restart_is_not_taken_for_a_duplicate(
+def test_a_restart_is_not_mistaken_for_a_duplicate(
     is_half_open: bool, seconds: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def body(hosts: Hosts) -> None:
@@ -131,7 +131,7 @@ def test_a_rejected_process_stays_away_from_a_peer_that_does_not_know_the_origin
         restarted = await hosts.start("3", 3, 3)
         await asyncio.sleep(3)
         assert not hosts.peers_of("clone")
-        assert not restarted.told
+        assert not restarted.announced
 
     run(body)
 

@@ -51,7 +51,7 @@ def test_a_frame_is_its_header_and_its_body() -> None:
     ),
     data=st.data(),
 )
-def test_frames_come_out_however_the_stream_is_cut(
+def test_frames_are_decoded_however_the_stream_is_split(
     bodies: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     """TCP does not preserve message boundaries."""
@@ -84,7 +84,7 @@ def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
         assert reader._held is gathered
 
 
-def test_pieces_are_put_together() -> None:
+def test_chunks_are_reassembled() -> None:
     """The diagram in `frames`: all but the last chunk have the MORE bit."""
     reader = reader_after_preamble()
     assert read(reader, encode_frame(MESSAGE | MORE, b"one ")) == []
@@ -95,7 +95,7 @@ def test_pieces_are_put_together() -> None:
 
 
 @pytest.mark.parametrize("second", [encode_frame(HELLO, b"b"), encode_frame(HELLO | MORE, b"b")])
-def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
+def test_chunks_of_two_bodies_do_not_mix(second: bytes) -> None:
     """The docstring of the module."""
     reader = reader_after_preamble()
     read(reader, encode_frame(MESSAGE | MORE, b"a"))
@@ -113,27 +113,27 @@ def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
         read(reader, encode_frame(MESSAGE, b"y" * 5))
 
 
-def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
+def test_an_oversized_chunk_is_rejected_at_its_header() -> None:
     """The invariant of the module."""
     header = frame_header(MESSAGE, bytes(CHUNK_BYTES_MAX + 1))
     with pytest.raises(ProtocolError, match="chunk of 262145 bytes"):
         read(reader_after_preamble(frame_bytes_max=1 << 30), header)
 
 
-def test_a_single_piece_above_the_frame_limit_is_refused() -> None:
+def test_a_single_chunk_above_the_frame_limit_is_rejected() -> None:
     """An unauthenticated peer must not be able to allocate large frames."""
     with pytest.raises(ProtocolError, match="maximum of 1000 bytes"):
         read(reader_after_preamble(), encode_frame(HELLO, bytes(1001)))
 
 
-def test_an_unknown_kind_is_refused_at_its_header() -> None:
+def test_an_unknown_kind_is_rejected_at_its_header() -> None:
     """Frames of a later version come with the preamble of that version."""
     with pytest.raises(ProtocolError, match="unknown frame kind 99"):
         read(reader_after_preamble(), frame_header(99, b"abc"))
 
 
 @pytest.mark.parametrize("pos", range(HEADER_BYTES + 3))
-def test_each_flipped_bit_is_noticed(pos: int) -> None:
+def test_each_flipped_bit_is_detected(pos: int) -> None:
     """The checksum covers header and body."""
     for bit in range(8):
         frame = bytearray(encode_frame(MESSAGE, b"abc"))
@@ -165,7 +165,7 @@ def test_a_node_with_another_handshake_version_is_named() -> None:
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_garbage_raises_nothing_but_protocol_error(garbage: bytes, has_preamble: bool) -> None:
+def test_garbage_raises_only_protocol_error(garbage: bytes, has_preamble: bool) -> None:
     """Invalid bytes from a peer only close its connection."""
     reader = new_reader()
     try:
@@ -192,7 +192,7 @@ def read_all(chunks: list[bytes]) -> tuple[Frames, str]:
 
 
 @given(
-    pieces=st.lists(
+    contents=st.lists(
         st.tuples(st.sampled_from([HELLO, REQUEST, MESSAGE, MESSAGE | MORE]), st.binary(max_size=40)),
         max_size=6,
     ),
@@ -200,11 +200,11 @@ def read_all(chunks: list[bytes]) -> tuple[Frames, str]:
     bit=st.integers(0, 8),
     data=st.data(),
 )
-def test_spoiled_frames_are_read_alike_however_they_are_cut(
-    pieces: list[tuple[int, bytes]], place: int, bit: int, data: st.DataObject
+def test_corrupt_frames_are_decoded_alike_however_they_are_split(
+    contents: list[tuple[int, bytes]], place: int, bit: int, data: st.DataObject
 ) -> None:
     """The error depends on the bytes, not on the chunks."""
-    stream = bytearray(PREAMBLE + b"".join(encode_frame(kind, body) for kind, body in pieces))
+    stream = bytearray(PREAMBLE + b"".join(encode_frame(kind, body) for kind, body in contents))
     if bit < 8:
         stream[place % len(stream)] ^= 1 << bit
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=6)))

@@ -51,7 +51,7 @@ def check_peer(hello: Hello) -> PeerRefusal | None:
     return None if node_id in (2, 3) else PeerRefusal(f"node {node_id} was removed from the cluster")
 
 
-def test_what_is_said_comes_back_as_it_was() -> None:
+def test_handshake_messages_round_trip() -> None:
     """The fields of each frame."""
     for channel in (URGENT, BULK, SNAPSHOT):
         hello = replace(HELLO_OF_2, channel=channel)
@@ -64,7 +64,7 @@ def test_what_is_said_comes_back_as_it_was() -> None:
     assert decode_struct(PeerRequest, encode_struct(request)) == request
 
 
-def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
+def test_the_handshake_encoding_is_stable() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x06"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
@@ -103,7 +103,7 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("theirs", [(7, 7), (1, 7), (7, 9)])
-def test_the_highest_common_version_is_spoken(theirs: tuple[int, int]) -> None:
+def test_the_highest_common_version_is_negotiated(theirs: tuple[int, int]) -> None:
     assert common_version(theirs) == 7
 
 
@@ -116,7 +116,7 @@ def test_nodes_without_a_common_version_say_so(theirs: tuple[int, int]) -> None:
 
 
 @given(st.binary(max_size=50))
-def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
+def test_garbage_raises_only_protocol_error(body: bytes) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
     seal = Authenticator(Keyring(), b"", is_dialer=False)
     for decode in (
@@ -137,7 +137,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     "address",
     [["", 1], ["host", 0], ["host", 65536], ["a b", 1], ["a\nb", 1], ["a\0", 1], ["a" * 256, 1], ["host"]],
 )
-def test_an_announced_address_that_can_be_none_is_garbage(address: list[object]) -> None:
+def test_an_invalid_announced_address_is_rejected(address: list[object]) -> None:
     """Addresses are passed to a resolver, and written to logs and files."""
     fields = msgspec.to_builtins(HELLO_OF_2, builtin_types=(bytes,))
     with pytest.raises(ProtocolError, match=r"invalid hello|invalid address"):
@@ -145,12 +145,12 @@ def test_an_announced_address_that_can_be_none_is_garbage(address: list[object])
 
 
 @pytest.mark.parametrize("release", ["0.2.0\n", "a b", "x" * 41])
-def test_a_release_can_stand_in_a_log_line(release: str) -> None:
+def test_a_release_string_must_be_safe_to_log(release: str) -> None:
     with pytest.raises(ProtocolError, match="invalid endpoint"):
         decode_struct(Endpoint, encode_struct(replace(LISTENER, release=release)))
 
 
-def test_a_member_of_the_same_cluster_is_welcome() -> None:
+def test_a_member_of_the_same_cluster_is_accepted() -> None:
     assert reason_to_refuse(HELLO_OF_2, LISTENER, check_peer) is None
 
 
@@ -164,7 +164,7 @@ def test_a_member_of_the_same_cluster_is_welcome() -> None:
         (Hello(BULK, replace(DIALER, node_id=4), 1), "node 4 was removed"),
     ],
 )
-def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str) -> None:
+def test_a_wrong_dialer_is_rejected_with_the_reason(hello: Hello, reason: str) -> None:
     """One line tells the operator what is wrong."""
     refusal = reason_to_refuse(hello, LISTENER, check_peer)
     assert refusal is not None
@@ -172,7 +172,7 @@ def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str
     assert CLUSTER.hex() not in refusal.reason
 
 
-def test_the_dialer_leaves_a_wrong_listener() -> None:
+def test_the_dialer_rejects_a_wrong_listener() -> None:
     """A listener that accepts everybody must not get the data of a cluster."""
     assert reason_to_disconnect(LISTENER, HELLO_OF_2) is None
     assert (
@@ -181,13 +181,13 @@ def test_the_dialer_leaves_a_wrong_listener() -> None:
     assert "cluster 7878" in (reason_to_disconnect(replace(LISTENER, cluster_id=b"x" * 16), HELLO_OF_2) or "")
 
 
-def test_a_refusal_is_short_and_printable_in_the_log() -> None:
+def test_a_rejection_is_short_and_printable_in_the_log() -> None:
     """A peer must not be able to forge log lines."""
     assert decode_refusal(encode_struct(PeerRefusal("a\nb\x1b[0m"))).reason == "a?b?[0m"
     assert decode_refusal(encode_struct(PeerRefusal("x" * 1000))) == PeerRefusal("x" * REASON_CHARS_MAX)
 
 
-def test_a_refusal_with_an_unknown_code_is_read_by_its_reason() -> None:
+def test_a_rejection_with_an_unknown_code_is_read_by_its_reason() -> None:
     """An older node does not know the code of a later release. It must not take it for a removal."""
     assert decode_refusal(encode_struct(["later", 255])) == PeerRefusal("later", RefusalCode.OTHER)
 
@@ -223,7 +223,7 @@ def sides(dialer: tuple[bytes, ...], listener: tuple[bytes, ...]) -> tuple[Authe
         ((SECRET, NO_SECRET), (SECRET, NO_SECRET), SECRET),
     ],
 )
-def test_two_nodes_with_a_common_secret_believe_each_other(
+def test_two_nodes_with_a_common_secret_authenticate_each_other(
     dialer: tuple[bytes, ...], listener: tuple[bytes, ...], common: bytes
 ) -> None:
     """Each step of a change from one secret to another, and from none to one."""
@@ -237,7 +237,7 @@ def test_two_nodes_with_a_common_secret_believe_each_other(
     ("dialer", "listener"),
     [((SECRET,), (OTHER_SECRET,)), ((NO_SECRET,), (SECRET,)), ((SECRET,), (NO_SECRET,))],
 )
-def test_nodes_without_a_common_secret_do_not_believe_each_other(
+def test_nodes_without_a_common_secret_fail_authentication(
     dialer: tuple[bytes, ...], listener: tuple[bytes, ...]
 ) -> None:
     """The listener rejects the dialer, which ignores the content of the rejection."""
@@ -246,7 +246,7 @@ def test_nodes_without_a_common_secret_do_not_believe_each_other(
     assert dialing.read(REFUSAL, body_of(listening.write(REFUSAL, b"removed"))) is None
 
 
-def test_each_changed_byte_of_a_signed_message_is_noticed() -> None:
+def test_each_changed_byte_of_a_signed_message_is_detected() -> None:
     """In the dialer's frame, and in each kind of reply."""
     dialing, listening = sides((SECRET,), (SECRET,))
     hello = body_of(dialing.write(HELLO, b"hello"))
@@ -279,7 +279,7 @@ def test_a_signed_message_counts_on_its_own_connection_only() -> None:
     assert later_dialing.read(WELCOME, welcome) is None
 
 
-def test_a_dialer_does_not_believe_its_own_words() -> None:
+def test_a_reflected_frame_is_rejected() -> None:
     """An attacker without a secret sends a received frame back, as a WELCOME or as a HELLO to its sender."""
     challenge = new_challenge()
     dialing = Authenticator(Keyring((SECRET,)), challenge, is_dialer=True)

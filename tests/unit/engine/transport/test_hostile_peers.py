@@ -30,9 +30,9 @@ from raftkv.raft.types import COMMAND, AppendEntries, Entry, Heartbeat, Protocol
 from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, dialed, eventually, listened
 
-STRANGER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"stranger")
-GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, STRANGER, to=1))
-URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, STRANGER, to=1))
+RAW_PEER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"stranger")
+GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, RAW_PEER, to=1))
+URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, RAW_PEER, to=1))
 BOOTSTRAP_REQUEST = PeerRequest(BOOTSTRAP, b"?", b"stranger")
 GOOD_MESSAGE = encode(Heartbeat(1, 2, 1, 0, 1))
 GOOD_FRAME = encode_frame(MESSAGE, GOOD_MESSAGE)
@@ -42,7 +42,7 @@ def one_message(message: bytes) -> bytes:
     return encode_frame(MESSAGE, message)
 
 
-class Stranger:
+class RawPeer:
     """A plain socket to a node's peer port."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -50,35 +50,35 @@ class Stranger:
         self.writer = writer
 
     @staticmethod
-    async def connect(node: Node) -> Stranger:
-        return Stranger(*await asyncio.open_connection(HOST, node.transport.port))
+    async def connect(node: Node) -> RawPeer:
+        return RawPeer(*await asyncio.open_connection(HOST, node.transport.port))
 
     @staticmethod
-    async def welcomed(node: Node) -> Stranger:
+    async def welcomed(node: Node) -> RawPeer:
         """Connect and do the handshake. Retry if a busy machine takes longer than the node allows."""
         while True:
-            known = await (await Stranger.connect(node)).say(GOOD_HELLO)
+            known = await (await RawPeer.connect(node)).say(GOOD_HELLO)
             with contextlib.suppress(ConnectionError, AssertionError):
-                assert (await known.hear())[0] == WELCOME
+                assert (await known.receive())[0] == WELCOME
                 return known
 
-    async def say(self, data: bytes) -> Stranger:
+    async def say(self, data: bytes) -> RawPeer:
         self.writer.write(data)
         return self
 
     async def receive_until_closed(self) -> list[tuple[int, bytes]]:
         """Wait until the node closes the connection. Return the frames that it has sent."""
         frames = FrameReader(frame_bytes_max=1 << 20)
-        heard: list[tuple[int, bytes]] = []
+        responses: list[tuple[int, bytes]] = []
         try:
             while data := await self.reader.read(1 << 16):
-                heard += [(frame.kind, bytes(frame.body)) for frame in frames.feed(data)]
+                responses += [(frame.kind, bytes(frame.body)) for frame in frames.feed(data)]
         except ConnectionResetError:
             pass
         self.writer.close()
-        return heard
+        return responses
 
-    async def hear(self) -> tuple[int, bytes]:
+    async def receive(self) -> tuple[int, bytes]:
         """Wait for the frame after the challenge."""
         frames = FrameReader(frame_bytes_max=1 << 20)
         while data := await self.reader.read(1 << 16):
@@ -88,7 +88,7 @@ class Stranger:
         raise AssertionError("closed without a frame")
 
 
-def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None]], **limits: int) -> None:
+def with_raw_peers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None]], **limits: int) -> None:
     """Run node 1 with its only peer, node 2, down. At the end node 1 must still accept node 2."""
 
     async def run_body(net: Net) -> None:
@@ -139,26 +139,26 @@ def test_garbage_closes_its_own_connection_with_one_clear_line(
     """ProtocolError closes only that connection, and no exception reaches the event loop."""
 
     async def body(_net: Net, node: Node) -> None:
-        stranger = await Stranger.connect(node)
-        await (await stranger.say(said)).receive_until_closed()
+        raw_peer = await RawPeer.connect(node)
+        await (await raw_peer.say(said)).receive_until_closed()
         assert node.received == []
 
-    with_strangers(with_net, body, frame_bytes_max=2 << 20)
+    with_raw_peers(with_net, body, frame_bytes_max=2 << 20)
     assert len([text for text in caplog.messages if "closed: " in text and reason in text]) == 1
 
 
-def test_messages_before_the_garbage_are_handed_on(with_net: WithNet) -> None:
+def test_messages_before_the_garbage_are_delivered(with_net: WithNet) -> None:
     """The same peer has sent them correctly."""
 
     async def body(_net: Net, node: Node) -> None:
-        stranger = await Stranger.connect(node)
-        await (await stranger.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).receive_until_closed()
+        raw_peer = await RawPeer.connect(node)
+        await (await raw_peer.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).receive_until_closed()
         assert node.received == [(2, [Heartbeat(1, 2, 1, 0, 1)] * 2)]
 
-    with_strangers(with_net, body)
+    with_raw_peers(with_net, body)
 
 
-def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: WithNet) -> None:
+def test_a_message_that_the_core_rejects_closes_its_connection(with_net: WithNet) -> None:
     """`RaftCore.step` raises ProtocolError through the callback."""
 
     async def run_body(net: Net) -> None:
@@ -178,25 +178,25 @@ def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: 
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello(BULK, replace(STRANGER, cluster_id=b"x" * 16), 1), b"cluster id mismatch"),
-        (Hello(BULK, replace(STRANGER, node_id=9), 1), b"node 9 is not a member"),
-        (Hello(BULK, replace(STRANGER, node_id=1), 1), b"another node with id 1 is running"),
-        (Hello(URGENT, STRANGER, 3), b"this is node 1, not node 3"),
+        (Hello(BULK, replace(RAW_PEER, cluster_id=b"x" * 16), 1), b"cluster id mismatch"),
+        (Hello(BULK, replace(RAW_PEER, node_id=9), 1), b"node 9 is not a member"),
+        (Hello(BULK, replace(RAW_PEER, node_id=1), 1), b"another node with id 1 is running"),
+        (Hello(URGENT, RAW_PEER, 3), b"this is node 1, not node 3"),
     ],
 )
-def test_a_wrong_hello_is_refused_with_the_reason(with_net: WithNet, hello: Hello, reason: bytes) -> None:
+def test_a_wrong_hello_is_rejected_with_the_reason(with_net: WithNet, hello: Hello, reason: bytes) -> None:
     """The following frames are not read."""
 
     async def body(_net: Net, node: Node) -> None:
-        stranger = await Stranger.connect(node)
-        await stranger.say(PREAMBLE + dialed(HELLO, hello) + GOOD_FRAME)
-        heard = await stranger.receive_until_closed()
+        raw_peer = await RawPeer.connect(node)
+        await raw_peer.say(PREAMBLE + dialed(HELLO, hello) + GOOD_FRAME)
+        responses = await raw_peer.receive_until_closed()
         # Unread bytes may reset the connection.
-        assert [kind for kind, _ in heard] in ([CHALLENGE, REFUSAL], [CHALLENGE], [])
-        assert all(reason in text for kind, text in heard if kind == REFUSAL)
+        assert [kind for kind, _ in responses] in ([CHALLENGE, REFUSAL], [CHALLENGE], [])
+        assert all(reason in text for kind, text in responses if kind == REFUSAL)
         assert node.received == []
 
-    with_strangers(with_net, body)
+    with_raw_peers(with_net, body)
 
 
 def test_the_newer_of_two_connections_of_a_peer_and_channel_wins(
@@ -205,34 +205,36 @@ def test_the_newer_of_two_connections_of_a_peer_and_channel_wins(
     """A peer that dials again no longer uses its older connection."""
 
     async def body(_net: Net, node: Node) -> None:
-        older, newer = await Stranger.connect(node), await Stranger.connect(node)
-        assert (await (await older.say(GOOD_HELLO)).hear())[0] == WELCOME
-        assert (await (await newer.say(GOOD_HELLO)).hear())[0] == WELCOME
+        older, newer = await RawPeer.connect(node), await RawPeer.connect(node)
+        assert (await (await older.say(GOOD_HELLO)).receive())[0] == WELCOME
+        assert (await (await newer.say(GOOD_HELLO)).receive())[0] == WELCOME
         await older.receive_until_closed()
         await newer.say(GOOD_FRAME)
         await eventually(lambda: node.received)
         newer.writer.close()
 
-    with_strangers(with_net, body)
+    with_raw_peers(with_net, body)
     assert any("the peer opened a new one" in text for text in caplog.messages)
 
 
-def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_connection_without_a_handshake_times_out(
+    with_net: WithNet, caplog: pytest.LogCaptureFixture
+) -> None:
     """A port scanner must not hold a connection."""
 
     async def body(_net: Net, node: Node) -> None:
-        await (await Stranger.connect(node)).receive_until_closed()
-        await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).receive_until_closed()
+        await (await RawPeer.connect(node)).receive_until_closed()
+        await (await (await RawPeer.connect(node)).say(GOOD_HELLO[:-1])).receive_until_closed()
 
-    with_strangers(with_net, body, handshake_timeout_ms=50)
+    with_raw_peers(with_net, body, handshake_timeout_ms=50)
     assert any("timed out waiting for the handshake" in text for text in caplog.messages)
 
 
-def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_incomplete_frame_times_out(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
     """With a flipped bit in its length, later heartbeats would be read as its body for minutes."""
 
     async def body(_net: Net, node: Node) -> None:
-        broken = await (await Stranger.connect(node)).say(GOOD_HELLO)
+        broken = await (await RawPeer.connect(node)).say(GOOD_HELLO)
         length = struct.unpack(">I", GOOD_FRAME[:4])[0] + (1 << 17)
         await broken.say(struct.pack(">I", length) + GOOD_FRAME[4:])
         while not broken.reader.at_eof():
@@ -241,68 +243,68 @@ def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest
                 await asyncio.wait_for(broken.reader.read(100), 0.005)
         assert node.received == []
 
-    with_strangers(with_net, body, frame_ms_max=50)
+    with_raw_peers(with_net, body, frame_ms_max=50)
     assert any("timed out in the middle of a frame" in text for text in caplog.messages)
 
 
-def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet) -> None:
+def test_a_slow_frame_after_a_long_idle_period_does_not_time_out(with_net: WithNet) -> None:
     """The timeout counts from the first byte of a frame."""
 
     async def body(_net: Net, node: Node) -> None:
-        known = await (await Stranger.welcomed(node)).say(GOOD_FRAME)
-        await (await Stranger.connect(node)).receive_until_closed()  # longer than a frame's time limit
-        for piece in (GOOD_FRAME[:5], GOOD_FRAME[5:20], GOOD_FRAME[20:]):
-            await known.say(piece)
+        known = await (await RawPeer.welcomed(node)).say(GOOD_FRAME)
+        await (await RawPeer.connect(node)).receive_until_closed()  # longer than a frame's time limit
+        for chunk in (GOOD_FRAME[:5], GOOD_FRAME[5:20], GOOD_FRAME[20:]):
+            await known.say(chunk)
             await asyncio.sleep(0)
         await eventually(lambda: len(node.messages) == 2)
         known.writer.close()
 
-    with_strangers(with_net, body, frame_ms_max=50, handshake_timeout_ms=60)
+    with_raw_peers(with_net, body, frame_ms_max=50, handshake_timeout_ms=60)
 
 
-def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
+def test_an_authenticated_connection_may_be_idle(with_net: WithNet) -> None:
     """The timeout is only for the handshake."""
 
     async def body(_net: Net, node: Node) -> None:
-        known = await Stranger.welcomed(node)
-        await (await Stranger.connect(node)).receive_until_closed()  # its timeout is longer, and has passed
+        known = await RawPeer.welcomed(node)
+        await (await RawPeer.connect(node)).receive_until_closed()  # its timeout is longer, and has passed
         await known.say(GOOD_FRAME)
         await eventually(lambda: node.received)
         known.writer.close()
 
-    with_strangers(with_net, body, handshake_timeout_ms=50)
+    with_raw_peers(with_net, body, handshake_timeout_ms=50)
 
 
-def test_the_oldest_of_too_many_strangers_is_closed(with_net: WithNet) -> None:
+def test_the_oldest_of_too_many_unauthenticated_connections_is_closed(with_net: WithNet) -> None:
     """Peers authenticate immediately, so they can connect despite many idle connections."""
 
     async def body(_net: Net, node: Node) -> None:
-        crowd = [await Stranger.connect(node) for _ in range(4)]
+        crowd = [await RawPeer.connect(node) for _ in range(4)]
         await eventually(lambda: len(node.transport._listener._half_open) == 4)
-        peer = await (await Stranger.connect(node)).say(GOOD_HELLO)
-        assert (await peer.hear())[0] == WELCOME
+        peer = await (await RawPeer.connect(node)).say(GOOD_HELLO)
+        assert (await peer.receive())[0] == WELCOME
         await crowd[0].receive_until_closed()
         assert len(node.transport._listener._half_open) == 3
         peer.writer.close()
 
-    with_strangers(with_net, body, half_open_max=4)
+    with_raw_peers(with_net, body, half_open_max=4)
 
 
 @pytest.mark.needs_linux("connects from 127.0.0.2")
-def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net: WithNet) -> None:
+def test_a_flood_from_one_host_does_not_close_the_connections_of_others(with_net: WithNet) -> None:
     """A peer needs a moment between its connection and its HELLO."""
 
     async def body(_net: Net, node: Node) -> None:
         other_host = await asyncio.open_connection(HOST, node.transport.port, local_addr=("127.0.0.2", 0))
-        peer = Stranger(*other_host)
+        peer = RawPeer(*other_host)
         await eventually(lambda: len(node.transport._listener._half_open) == 1)
-        crowd = [await Stranger.connect(node) for _ in range(9)]
+        crowd = [await RawPeer.connect(node) for _ in range(9)]
         for silent in crowd[:6]:
             await silent.receive_until_closed()
-        assert (await (await peer.say(GOOD_HELLO)).hear())[0] == WELCOME
+        assert (await (await peer.say(GOOD_HELLO)).receive())[0] == WELCOME
         peer.writer.close()
 
-    with_strangers(with_net, body, half_open_max=4)
+    with_raw_peers(with_net, body, half_open_max=4)
 
 
 @pytest.mark.parametrize(
@@ -313,13 +315,15 @@ def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net
         (listened(WELCOME, "?"), "invalid endpoint"),
         (PREAMBLE + encode_frame(MESSAGE, b""), "instead of a challenge"),
         (listened(RESPONSE, b""), "instead of a response"),
-        (listened(WELCOME, replace(STRANGER, node_id=3)), "the peer at this address is node 3"),
-        (listened(WELCOME, replace(STRANGER, cluster_id=b"x" * 16)), "cluster 7878"),
-        (listened(WELCOME, STRANGER) + GOOD_FRAME, "unexpected frame after the handshake response"),
+        (listened(WELCOME, replace(RAW_PEER, node_id=3)), "the peer at this address is node 3"),
+        (listened(WELCOME, replace(RAW_PEER, cluster_id=b"x" * 16)), "cluster 7878"),
+        (listened(WELCOME, RAW_PEER) + GOOD_FRAME, "unexpected frame after the handshake response"),
         (b"", "timed out"),
     ],
 )
-def test_a_dialer_leaves_a_listener_that_talks_nonsense(with_net: WithNet, said: bytes, reason: str) -> None:
+def test_a_dialer_disconnects_from_a_listener_that_sends_garbage(
+    with_net: WithNet, said: bytes, reason: str
+) -> None:
     """The address belongs to another program. The peer is dialed again nevertheless."""
 
     async def body(net: Net) -> None:
@@ -353,7 +357,7 @@ def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> N
         taken = bytearray()
 
         async def stall(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            writer.write(listened(WELCOME, STRANGER))
+            writer.write(listened(WELCOME, RAW_PEER))
             await let_go.wait()
             while data := await reader.read(1 << 20):
                 taken.extend(data)
@@ -380,7 +384,7 @@ def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> N
     with_net(body)
 
 
-def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
+def test_a_request_is_answered_without_a_hello(with_net: WithNet) -> None:
     """Before bootstrap, a node has no cluster id for a HELLO."""
 
     async def body(net: Net) -> None:
@@ -393,7 +397,7 @@ def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
     with_net(body)
 
 
-def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet) -> None:
+def test_a_request_that_cannot_be_read_closes_its_connection(with_net: WithNet) -> None:
     """The responder raises ProtocolError."""
 
     async def body(_net: Net, node: Node) -> None:
@@ -401,13 +405,13 @@ def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet
             raise ProtocolError("no report")
 
         node.transport.register_handler(BOOTSTRAP, refuse)
-        stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(REQUEST, BOOTSTRAP_REQUEST))
-        assert [kind for kind, _ in await stranger.receive_until_closed()] == [CHALLENGE]
+        raw_peer = await (await RawPeer.connect(node)).say(PREAMBLE + dialed(REQUEST, BOOTSTRAP_REQUEST))
+        assert [kind for kind, _ in await raw_peer.receive_until_closed()] == [CHALLENGE]
 
-    with_strangers(with_net, body)
+    with_raw_peers(with_net, body)
 
 
-def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_connection_may_send_only_one_request(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
     """Replies to many requests would fill the memory of the node if the sender does not read them."""
     asked = 0
 
@@ -419,15 +423,15 @@ def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.Log
 
         node.transport.register_handler(BOOTSTRAP, answer)
         request = dialed(REQUEST, BOOTSTRAP_REQUEST)
-        stranger = await (await Stranger.connect(node)).say(PREAMBLE + request + request)
-        await stranger.receive_until_closed()
+        raw_peer = await (await RawPeer.connect(node)).say(PREAMBLE + request + request)
+        await raw_peer.receive_until_closed()
 
-    with_strangers(with_net, body)
+    with_raw_peers(with_net, body)
     assert asked == 1
     assert "only one request per connection" in caplog.text
 
 
-def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
+def test_a_request_to_a_busy_node_is_rejected(with_net: WithNet) -> None:
     """Until the node has opened its data."""
 
     async def body(net: Net) -> None:

@@ -50,7 +50,7 @@ def rounds(net: Net) -> list[list[int]]:
     return [[message.round for message in net.nodes[to].messages] for to in (2, 3)]
 
 
-def test_a_cut_stalls_data_and_a_reset_loses_it() -> None:
+def test_a_partition_stalls_data_and_a_reset_loses_it() -> None:
     async def main() -> None:
         network = MemoryNetwork()
         net = await three_hosts(network)

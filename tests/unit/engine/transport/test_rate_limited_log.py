@@ -39,7 +39,9 @@ def test_lines_of_other_keys_are_written(
     assert caplog.messages == ["one", "two"]
 
 
-def test_what_is_remembered_is_bounded(limited_log: RateLimitedLog, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_number_of_tracked_keys_is_bounded(
+    limited_log: RateLimitedLog, caplog: pytest.LogCaptureFixture
+) -> None:
     """The oldest key is evicted, so its next line is written."""
     limited_log.warn("first", "again")
     for count in range(256):

@@ -20,7 +20,7 @@ def test_suggested_address_is_only_a_fallback() -> None:
     assert asyncio.run(resolver.resolve("10.0.0.1")) == ("10.0.0.1",)
 
 
-def test_name_that_was_unused_for_longest_is_forgotten() -> None:
+def test_least_recently_used_name_is_evicted() -> None:
     resolver = Resolver()
     for number in range(NAMES_MAX + 1):
         resolver.suggest(f"{_UNKNOWN} {number}", "10.0.0.2")
@@ -46,9 +46,9 @@ def test_new_address_comes_first_while_the_name_has_a_former_one(
     expected = first + asyncio.run(observer.resolve("localhost"))
     adopter = Resolver()
     for ip in sources:
-        outdated = observer.recent_moves()
+        stale = observer.recent_moves()
         observer.suggest("localhost", ip)
     adopter.adopt_moves(observer.recent_moves())
     for resolver in (observer, adopter):
-        resolver.adopt_moves(outdated)
+        resolver.adopt_moves(stale)
         assert asyncio.run(resolver.resolve("localhost")) == expected

@@ -80,7 +80,7 @@ def test_a_slow_reader_pauses_the_writer_and_gets_all_before_the_end(
 
 
 @pytest.mark.parametrize("writer_pos", [0, 1])
-def test_the_end_does_not_overtake_unread_bytes(with_any_net: WithNet, writer_pos: int) -> None:
+def test_eof_does_not_overtake_unread_bytes(with_any_net: WithNet, writer_pos: int) -> None:
     async def body(net: Net) -> None:
         await net.listen(1)
         ends = await connected(net)
@@ -96,7 +96,7 @@ def test_the_end_does_not_overtake_unread_bytes(with_any_net: WithNet, writer_po
     with_any_net(body)
 
 
-def test_callers_are_refused_unless_accepted_proved_and_few(with_any_net: WithNet) -> None:
+def test_callers_must_be_enabled_authenticated_and_within_the_limit(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         node, refused = await net.listen(1, callers_max=1), Talker()
         with pytest.raises(Refused, match="does not accept RPC clients"):
@@ -118,7 +118,7 @@ def test_callers_are_refused_unless_accepted_proved_and_few(with_any_net: WithNe
     with_any_net(body)
 
 
-def test_callers_end_with_their_secret_with_nonsense_and_with_the_node(with_any_net: WithNet) -> None:
+def test_callers_are_closed_on_secret_removal_protocol_error_and_shutdown(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         transport = (await net.listen(1)).transport
         transport.set_secrets((b"old", b"new"))
@@ -133,7 +133,7 @@ def test_callers_end_with_their_secret_with_nonsense_and_with_the_node(with_any_
     with_any_net(body)
 
 
-def test_tls_works_or_is_refused_clearly(with_any_net: WithNet, tmp_path: Path) -> None:
+def test_tls_works_or_is_rejected_clearly(with_any_net: WithNet, tmp_path: Path) -> None:
     tls = Authority(tmp_path / "ca").load(tls_cluster="yes").peers
 
     async def body(net: Net) -> None:
@@ -154,7 +154,7 @@ def test_tls_works_or_is_refused_clearly(with_any_net: WithNet, tmp_path: Path) 
     with_any_net(body)
 
 
-def test_bytes_that_arrive_with_the_question_are_passed_on(with_any_net: WithNet) -> None:
+def test_bytes_that_arrive_with_the_request_are_passed_on(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         callee = Talker()
         (await net.listen(1)).transport.accept_callers(lambda: callee)
@@ -188,7 +188,7 @@ def test_messages_are_split_wherever_the_chunks_end(chunk_bytes: int) -> None:
     assert not splitter.has_bytes
 
 
-def test_too_long_a_message_is_refused_before_its_body() -> None:
+def test_too_long_a_message_is_rejected_before_its_body() -> None:
     splitter = MessageSplitter(11)
     splitter.feed(with_length(bytes(8))[:4])
     with pytest.raises(ProtocolError, match="a message of 12 bytes exceeds the limit of 11"):

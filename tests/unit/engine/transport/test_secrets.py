@@ -49,13 +49,13 @@ async def next_frame(reader: asyncio.StreamReader, frames: FrameReader) -> tuple
     raise AssertionError("closed without a frame")
 
 
-def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> None:
+def test_peers_report_their_cluster_version_and_release(with_any_net: WithNet) -> None:
     """Only during a connection."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        told = first.transport.peer_endpoints()
-        assert {node_id: (peer.cluster_version, peer.release) for node_id, peer in told.items()} == {
+        announced = first.transport.peer_endpoints()
+        assert {node_id: (peer.cluster_version, peer.release) for node_id, peer in announced.items()} == {
             2: (1, __version__)
         }
         await second.transport.close()
@@ -65,7 +65,7 @@ def test_peers_tell_their_cluster_version_and_release(with_any_net: WithNet) -> 
 
 
 @pytest.mark.parametrize("second", [(NEW,), (NO_SECRET,)])
-def test_nodes_without_a_common_secret_stay_apart(
+def test_nodes_without_a_common_secret_do_not_connect(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture, second: tuple[bytes, ...]
 ) -> None:
     """Both logs have the reason, but not the secrets. Requests are not answered."""
@@ -118,7 +118,7 @@ def test_links_whose_secret_is_gone_are_closed(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
-def test_a_hello_that_was_recorded_does_not_count_again(with_net: WithNet) -> None:
+def test_a_replayed_hello_is_rejected(with_net: WithNet) -> None:
     """It is also rejected on another connection, whose listener has sent other random bytes."""
 
     async def body(net: Net) -> None:
@@ -178,7 +178,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net(body)
 
 
-def test_a_refusal_without_a_proof_tells_nothing(with_net: WithNet) -> None:
+def test_an_unauthenticated_rejection_is_not_trusted(with_net: WithNet) -> None:
     """A program on the port of a node that is down claims that this node was removed."""
 
     async def body(net: Net) -> None:

@@ -44,7 +44,7 @@ def test_consecutive_messages_share_a_write() -> None:
     assert (len(send_queue), send_queue.queued_bytes, send_queue.take()) == (0, 0, b"")
 
 
-def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
+def test_a_large_message_leaves_in_chunks_between_its_neighbors() -> None:
     """A large entry must not be copied in one step."""
     send_queue = new_queue()
     large = bytes(range(256)) * 2

@@ -50,7 +50,7 @@ def test_frames_arrive_as_they_were_without_a_flush(with_any_net: WithNet, size:
     with_any_net(body)
 
 
-def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_any_net: WithNet) -> None:
+def test_nothing_is_queued_for_an_offline_or_unknown_peer(with_any_net: WithNet) -> None:
     """The sender retries with its own copy."""
 
     async def body(net: Net) -> None:
@@ -65,7 +65,7 @@ def test_nothing_is_taken_for_a_peer_that_is_away_or_unknown(with_any_net: WithN
     with_any_net(body)
 
 
-def test_what_waits_is_bounded_and_heartbeats_pass(
+def test_the_queue_is_bounded_and_heartbeats_pass(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A full queue is not an error, because chunks are only read from the disk when there is space."""
@@ -100,7 +100,7 @@ def test_a_frame_above_the_limit_is_never_taken(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
-def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_any_net: WithNet) -> None:
+def test_a_frame_that_cannot_be_read_closes_this_channel_alone(with_any_net: WithNet) -> None:
     """The connections for messages are not affected."""
 
     async def body(net: Net) -> None:
@@ -120,7 +120,7 @@ def test_a_frame_that_can_not_be_read_closes_this_channel_alone(with_any_net: Wi
     with_any_net(body)
 
 
-def test_messages_on_the_snapshot_channel_are_taken_for_none(with_net: WithNet) -> None:
+def test_raft_messages_on_the_snapshot_channel_are_not_decoded(with_net: WithNet) -> None:
     """The HELLO determines the content of a channel."""
 
     async def body(net: Net) -> None:
@@ -135,8 +135,8 @@ def test_messages_on_the_snapshot_channel_are_taken_for_none(with_net: WithNet) 
         assert node.snapshots == [(2, b"?")]
         assert node.received == []
         writer.write(encode_frame(WELCOME, b""))
-        heard = FrameReader(frame_bytes_max=1 << 14).feed(await reader.read(-1))
-        assert [frame.kind for frame in heard] == [CHALLENGE, WELCOME]
+        responses = FrameReader(frame_bytes_max=1 << 14).feed(await reader.read(-1))
+        assert [frame.kind for frame in responses] == [CHALLENGE, WELCOME]
         writer.close()
 
     with_net(body)

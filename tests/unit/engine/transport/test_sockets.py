@@ -23,7 +23,7 @@ def options(link: Link) -> list[int]:
 
 
 @pytest.mark.needs_linux("reads TCP_USER_TIMEOUT")
-def test_links_send_at_once_and_notice_a_dead_peer(with_net: WithNet) -> None:
+def test_links_send_immediately_and_notice_a_dead_peer(with_net: WithNet) -> None:
     """tcp(7): TCP_NODELAY, TCP_USER_TIMEOUT; socket(7): SO_KEEPALIVE."""
 
     async def body(net: Net) -> None:

@@ -24,7 +24,7 @@ def test_a_long_iteration_of_the_loop_uses_up_one_step(monkeypatch: pytest.Monke
     assert asyncio.run(count_long_iterations()) >= 10
 
 
-def test_a_silent_peer_times_out() -> None:
+def test_an_unresponsive_peer_times_out() -> None:
     async def wait() -> None:
         async with peer_timeout(0.01):
             await asyncio.Event().wait()

@@ -64,7 +64,7 @@ async def relay(one: Streams, other: Streams) -> None:
 
 
 @pytest.mark.slow
-def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Authority) -> None:
+def test_tls_can_be_enabled_and_disabled_one_node_at_a_time(with_net: WithNet, ca: Authority) -> None:
     """They are linked after every step, with TLS as soon as both have it."""
 
     async def body(net: Net) -> None:
@@ -75,17 +75,17 @@ def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Aut
             nodes[place].transport.set_secrets(SECRETS, tls_of(ca, mode))
             plain_count = 8 if "no" in modes else 0
 
-            def is_heard(count: int = len(two.messages), plain_count: int = plain_count) -> bool:
+            def is_delivered(count: int = len(two.messages), plain_count: int = plain_count) -> bool:
                 one.transport.send([Heartbeat(1, 1, 2, 0, 1)])
                 counts = {node.transport.plain_count for node in nodes}
                 return is_linked(one, two) and counts == {plain_count} and len(two.messages) > count
 
-            await eventually(is_heard)
+            await eventually(is_delivered)
 
     with_net(body)
 
 
-def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet, ca: Authority) -> None:
+def test_required_tls_rejects_plaintext_links_in_either_direction(with_net: WithNet, ca: Authority) -> None:
     async def body(net: Net) -> None:
         await listen_pair(net, tls_of(ca, "allow"), None)
         one, two = net.start(1), net.start(2)
@@ -102,7 +102,7 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
 
 
 @pytest.mark.sampled
-def test_a_relayed_handshake_is_refused(
+def test_a_relayed_handshake_is_rejected(
     with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The attacker has a valid certificate, but not the secret. The proofs cover another certificate."""
@@ -125,7 +125,7 @@ def test_a_relayed_handshake_is_refused(
     assert "refused: the peer has a different cluster_secret" in caplog.text
 
 
-def test_stripped_tls_is_refused_and_logged(
+def test_stripped_tls_is_rejected_and_logged(
     with_net: WithNet, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The attacker answers TLS like a node without it, and relays the plain connection that follows."""
@@ -159,7 +159,7 @@ def test_stripped_tls_is_refused_and_logged(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["allow", "yes"])
-def test_a_certificate_of_another_ca_is_refused_despite_the_secret(
+def test_a_certificate_of_another_ca_is_rejected_despite_the_secret(
     with_net: WithNet, ca: Authority, tmp_path: Path, mode: str
 ) -> None:
     """Both as listener and as dialer, without falling back to plaintext."""
@@ -176,7 +176,7 @@ def test_a_certificate_of_another_ca_is_refused_despite_the_secret(
     with_net(body)
 
 
-def test_a_refusal_with_a_certificate_but_without_the_secret_tells_nothing(
+def test_a_rejection_with_a_certificate_but_without_the_secret_is_not_trusted(
     with_net: WithNet, ca: Authority
 ) -> None:
     async def body(net: Net) -> None:

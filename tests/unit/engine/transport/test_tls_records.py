@@ -99,8 +99,8 @@ class Client:
             while len(plain) < size and (data := await self.reader.read(1 << 16)):
                 self._incoming.write(data)
                 with contextlib.suppress(ssl.SSLWantReadError):
-                    while piece := self._tls.read():
-                        plain += piece
+                    while chunk := self._tls.read():
+                        plain += chunk
         return plain
 
 
@@ -126,7 +126,7 @@ def run_client(loop: str, directory: Path, version: str, body: Callable[[Client]
         ("TLSv1.2", [(HANDSHAKE, EMPTY_CLIENT_HELLO)]),
     ],
 )
-def test_a_renegotiation_or_many_records_without_plain_text_close_the_connection(
+def test_a_renegotiation_or_many_records_without_plaintext_close_the_connection(
     loop: str, tmp_path: Path, version: str, records: list[tuple[bytes, bytes]]
 ) -> None:
     async def body(client: Client) -> None:
@@ -137,7 +137,7 @@ def test_a_renegotiation_or_many_records_without_plain_text_close_the_connection
     run_client(loop, tmp_path, version, body)
 
 
-def test_a_renegotiation_in_the_last_record_of_the_handshake_is_refused(loop: str, tmp_path: Path) -> None:
+def test_a_renegotiation_in_the_last_record_of_the_handshake_is_rejected(loop: str, tmp_path: Path) -> None:
     async def body(client: Client) -> None:
         client.add_to_finished(EMPTY_CLIENT_HELLO)
         client.writer.write(client.last_flight + client.record(DATA, b"!"))
@@ -182,18 +182,18 @@ def test_half_a_key_update_makes_no_write_raise(loop: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-def test_tiny_records_are_read_in_turns(loop: str, tmp_path: Path, is_paused: bool) -> None:
+def test_tiny_records_are_read_over_several_iterations(loop: str, tmp_path: Path, is_paused: bool) -> None:
     """The iterations do not undo the application's `pause_reading`."""
 
     async def body(client: Client) -> None:
-        echo, pieces = await client.finish(), []
-        echo.data_received, layer = pieces.append, echo.transport
+        echo, chunks = await client.finish(), []
+        echo.data_received, layer = chunks.append, echo.transport
         layer.data_received(b"".join(client.record(DATA, b"x") for _ in range(300)))
         layer.pause_reading()
         if not is_paused:
             layer.resume_reading()
-        assert (pieces, layer._raw.is_reading()) == ([b"x" * 128], False)
-        await eventually(lambda: pieces == [b"x" * 128, b"x" * 128, b"x" * 44])
+        assert (chunks, layer._raw.is_reading()) == ([b"x" * 128], False)
+        await eventually(lambda: chunks == [b"x" * 128, b"x" * 128, b"x" * 44])
         assert layer.is_reading() == layer._raw.is_reading() == (not is_paused)
 
     run_client(loop, tmp_path, "TLSv1.3", body)
@@ -225,8 +225,8 @@ def test_openssl_gets_one_whole_record_at_a_time(loop: str, tmp_path: Path) -> N
 
         layer._incoming = Recording()
         data = b"".join(client.record(DATA, bytes(16 << 10)) for _ in range(4))
-        for piece in (data[:1], data[1:4], data[4:5], data[5:-1], data[-1:]):
-            layer.data_received(piece)
+        for chunk in (data[:1], data[1:4], data[4:5], data[5:-1], data[-1:]):
+            layer.data_received(chunk)
         assert sizes == [len(data) // 4] * 4
         assert await client.read(64 << 10) == bytes(64 << 10)
 

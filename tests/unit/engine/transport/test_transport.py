@@ -161,7 +161,7 @@ def test_a_message_above_the_frame_limit_is_dropped_here(
     assert any("larger than frame_bytes_max" in text for text in caplog.messages)
 
 
-def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_any_net: WithNet) -> None:
+def test_messages_to_a_peer_that_is_offline_are_dropped_and_counted(with_any_net: WithNet) -> None:
     """Raft sends messages again if they still matter."""
 
     async def body(net: Net) -> None:
@@ -197,7 +197,7 @@ def test_a_peer_that_comes_back_is_found_again(with_any_net: WithNet) -> None:
     with_any_net(body)
 
 
-def test_a_peer_that_shows_up_is_dialed_at_once(with_any_net: WithNet) -> None:
+def test_a_peer_that_shows_up_is_dialed_immediately(with_any_net: WithNet) -> None:
     """Even if the pause between attempts has become long."""
 
     async def body(net: Net) -> None:
@@ -240,7 +240,7 @@ def test_a_second_process_is_rejected_until_the_first_has_stopped(with_any_net: 
         clone = net.start(2)
         await eventually(lambda: "node 2 is already running" in clone.transport.status(1).last_error)
         assert original.transport.is_connected(1)
-        assert not first.told
+        assert not first.announced
         await original.transport.close()
         await eventually(lambda: clone.transport.is_connected(1))
 
@@ -250,7 +250,7 @@ def test_a_second_process_is_rejected_until_the_first_has_stopped(with_any_net: 
 @pytest.mark.parametrize(
     ("cluster_id", "reason"), [(b"x" * 16, "cluster id mismatch"), (CLUSTER, "is not a member")]
 )
-def test_the_reason_of_a_refusal_is_known_at_the_dialer(
+def test_the_reason_of_a_rejection_is_known_at_the_dialer(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture, cluster_id: bytes, reason: str
 ) -> None:
     """The log and the status of either node have the reason."""
@@ -281,7 +281,7 @@ def test_a_node_that_was_pointed_at_itself_says_so(with_any_net: WithNet) -> Non
     with_any_net(body)
 
 
-def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: WithNet) -> None:
+def test_a_listener_without_a_cluster_rejects_until_it_has_one(with_any_net: WithNet) -> None:
     """A peer may have bootstrapped the cluster a moment earlier."""
 
     async def body(net: Net) -> None:
@@ -295,7 +295,7 @@ def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: Wit
     with_any_net(body)
 
 
-def test_peers_learn_each_others_ports_for_clients(with_net: WithNet) -> None:
+def test_peers_exchange_their_client_ports(with_net: WithNet) -> None:
     async def body(net: Net) -> None:
         first, second = await net.pair()
         await eventually(lambda: 2 in first.transport.client_ports and 1 in second.transport.client_ports)
@@ -319,7 +319,7 @@ def test_addresses_may_be_host_names(with_net: WithNet) -> None:
 
 
 @pytest.mark.sampled
-def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> None:
+def test_messages_flushed_before_the_close_arrive(with_any_net: WithNet) -> None:
     """A stopping node tells its successor to campaign before it exits."""
 
     async def body(net: Net) -> None:
@@ -332,7 +332,7 @@ def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> Non
     with_any_net(body)
 
 
-def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_any_net: WithNet) -> None:
+def test_queued_messages_are_dropped_and_counted_when_the_connection_breaks(with_any_net: WithNet) -> None:
     """A new connection sends nothing that was queued for an older one."""
 
     async def body(net: Net) -> None:
@@ -348,7 +348,7 @@ def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_any_n
     with_any_net(body)
 
 
-def test_links_come_and_go_in_the_log_with_their_nodes(
+def test_peer_connects_and_disconnects_are_logged(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One line per change."""
@@ -376,7 +376,7 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
         (ProtocolError("nonsense"), "nonsense"),
     ],
 )
-def test_every_question_ends(outcome: bytes | Exception, expected: bytes | str) -> None:
+def test_every_request_completes(outcome: bytes | Exception, expected: bytes | str) -> None:
     """The result is a response or an error message."""
 
     class Port(Transport):

@@ -55,7 +55,7 @@ def test_read_below_the_first_entry_is_compacted(tmp_path: Path, dropped: int, i
     store.close()
 
 
-def test_log_of_which_all_was_dropped_goes_on_behind_it(tmp_path: Path) -> None:
+def test_fully_compacted_log_continues_after_its_boundary(tmp_path: Path) -> None:
     """Invariant: an empty log ends at its boundary."""
     compacted_log(tmp_path, count=10, to_index=10)
     store = LogStore(tmp_path, create=False)
@@ -83,7 +83,7 @@ def test_reset_keeps_the_hard_state_and_nothing_else(tmp_path: Path) -> None:
     store.close()
 
 
-def test_compaction_of_what_is_gone_is_no_news(tmp_path: Path) -> None:
+def test_repeated_compaction_is_a_no_op(tmp_path: Path) -> None:
     """Compactions for different reasons can come in any order."""
     compacted_log(tmp_path, count=10, to_index=6)
     store = LogStore(tmp_path, create=False)
@@ -119,7 +119,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
         ("term below the boundary's", 7),
     ],
 )
-def test_front_that_disagrees_with_the_boundary_is_refused(
+def test_front_that_disagrees_with_the_boundary_is_rejected(
     tmp_path: Path, corruption: str, index: int | None
 ) -> None:
     """A node with a corrupt log refuses to vote and says why."""
@@ -143,7 +143,7 @@ def test_front_that_disagrees_with_the_boundary_is_refused(
 
 
 @pytest.mark.slow
-def test_space_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_space_is_reclaimed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes a hundred buffers to a log that keeps an eighth of one. The number of files stays small."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
@@ -161,7 +161,7 @@ def test_space_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     store.close()
 
 
-def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reclaim_frees_space_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LogStore.reclaim frees space immediately. Entries that are kept survive it, also after a restart."""
     monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", BUFFER_BYTES)
     store = LogStore(tmp_path, create=True)
@@ -187,7 +187,7 @@ def test_reclaimed_space_comes_back_at_once(tmp_path: Path, monkeypatch: pytest.
     store.close()
 
 
-def test_space_is_given_back_only_where_there_is_room_for_the_work(
+def test_space_is_reclaimed_only_if_the_compaction_fits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A compaction on a full disk made the next write fail, which stopped the node. Ten entries stay."""
@@ -226,7 +226,7 @@ def test_a_log_that_is_larger_than_the_free_space_can_shrink(
     store.close()
 
 
-def test_rocksdb_compacts_by_itself_only_while_the_disk_is_not_short(tmp_path: Path) -> None:
+def test_automatic_compaction_is_disabled_while_disk_space_is_low(tmp_path: Path) -> None:
     """Such a compaction copies all entries, however little space is left."""
     store = LogStore(tmp_path, create=True)
 

@@ -102,7 +102,7 @@ def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_dropped_entries_are_refused_and_a_reset_drops_later_ones_too(kind: str, tmp_path: Path) -> None:
+def test_dropped_entries_are_rejected_and_a_reset_drops_later_ones_too(kind: str, tmp_path: Path) -> None:
     place = Place(kind, tmp_path)
     place.store.log().append(None, [entry(index) for index in range(1, 6)])
     place.store.sync()
@@ -214,7 +214,7 @@ def filled_sqlite_log(path: Path) -> BufferedLog:
         "DROP TABLE entries",
     ],
 )
-def test_sqlite_refuses_damaged_rows(corruption: str, tmp_path: Path) -> None:
+def test_sqlite_rejects_corrupt_rows(corruption: str, tmp_path: Path) -> None:
     filled_sqlite_log(tmp_path / "log").close()
     with closing(sqlite3.connect(tmp_path / "log", isolation_level=None)) as database:
         database.execute(corruption)
@@ -223,7 +223,7 @@ def test_sqlite_refuses_damaged_rows(corruption: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, b"", b"garbage" * 1000], ids=["missing", "empty", "garbage"])
-def test_sqlite_refuses_a_file_without_a_log(content: bytes | None, tmp_path: Path) -> None:
+def test_sqlite_rejects_a_file_without_a_log(content: bytes | None, tmp_path: Path) -> None:
     path = tmp_path / "log"
     if content is not None:
         path.write_bytes(content)
@@ -259,7 +259,7 @@ def test_sqlite_durably_empties_a_recovered_write_ahead_log(
         ]
 
 
-def test_sqlite_refuses_a_database_without_the_files_beside_it(tmp_path: Path) -> None:
+def test_sqlite_rejects_a_database_without_its_sidecar_files(tmp_path: Path) -> None:
     with closing(filled_sqlite_log(tmp_path / "live" / "log")):
         shutil.copy(tmp_path / "live" / "log", tmp_path / "log")
     with pytest.raises(StorageFailure, match="log-synced"):

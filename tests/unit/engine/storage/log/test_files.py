@@ -19,7 +19,7 @@ BUFFER_BYTES = 1 << 20
 
 
 @pytest.mark.slow
-def test_write_ahead_logs_go_with_their_write_buffers(
+def test_write_ahead_logs_are_deleted_with_their_write_buffers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Forty buffers are written. At most four of them, each with a log file, are not in tables yet."""
@@ -39,7 +39,7 @@ def test_write_ahead_logs_go_with_their_write_buffers(
     store.close()
 
 
-def test_diaries_of_rocksdb_do_not_pile_up(tmp_path: Path) -> None:
+def test_rocksdb_info_logs_do_not_pile_up(tmp_path: Path) -> None:
     """Each start creates a new LOG and renames the previous one."""
     for _ in range(8):
         LogStore(tmp_path, create=True).close()
@@ -48,9 +48,7 @@ def test_diaries_of_rocksdb_do_not_pile_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("open_database", [LogStore, KvStore])
-def test_tables_have_the_format_that_this_release_began_with(
-    tmp_path: Path, open_database: type[LogStore | KvStore]
-) -> None:
+def test_table_format_version_is_pinned(tmp_path: Path, open_database: type[LogStore | KvStore]) -> None:
     """A newer rocksdict must not write tables that nodes with an earlier release can't read."""
     open_database(tmp_path, create=True).close()
     (options,) = tmp_path.glob("OPTIONS-*")

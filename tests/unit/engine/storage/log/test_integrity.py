@@ -81,12 +81,12 @@ def flip(wal: Path, pos: int, mask: int = 0xFF) -> None:
     wal.write_bytes(content)
 
 
-def test_log_of_a_killed_process_is_whole(copy: Path) -> None:
+def test_log_of_a_killed_process_is_intact(copy: Path) -> None:
     """The other tests start from this state."""
     assert entries_of(copy) == expected(ENTRY_COUNT + 1)
 
 
-def test_default_recovery_mode_would_drop_synced_entries_without_a_word(copy: Path) -> None:
+def test_default_recovery_mode_would_silently_drop_synced_entries(copy: Path) -> None:
     """500 of 1,000 synced entries were missing after one flipped byte, and opening the log succeeded."""
     wal = wal_of(copy)
     flip(wal, wal.stat().st_size // 2)
@@ -96,9 +96,7 @@ def test_default_recovery_mode_would_drop_synced_entries_without_a_word(copy: Pa
     assert 0 < len(keys) < ENTRY_COUNT * 3 // 4
 
 
-def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
-    killed_log: Path, tmp_path: Path
-) -> None:
+def test_flipped_byte_in_synced_data_is_rejected_and_left_unchanged(killed_log: Path, tmp_path: Path) -> None:
     """An acknowledged entry has a wrong checksum, so the node must not vote."""
     size = records_of(wal_of(killed_log))[-1]
     rng = random.Random(1)
@@ -114,7 +112,7 @@ def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
 
 @pytest.mark.parametrize("mask", [0x80, 0xFF, 0x40])
 @pytest.mark.parametrize("place", [0, 0.5, 1])
-def test_record_whose_length_was_damaged_is_no_torn_one(copy: Path, place: float, mask: int) -> None:
+def test_record_with_a_corrupt_length_is_not_treated_as_torn(copy: Path, place: float, mask: int) -> None:
     """RocksDB takes a length beyond the end of the file for a torn write.
 
     It silently dropped all later records.
@@ -126,7 +124,7 @@ def test_record_whose_length_was_damaged_is_no_torn_one(copy: Path, place: float
         entries_of(copy)
 
 
-def test_header_of_zeros_is_no_end(copy: Path) -> None:
+def test_zeroed_header_is_not_treated_as_the_end(copy: Path) -> None:
     """RocksDB takes it for reserved space that was not written yet."""
     wal = wal_of(copy)
     content = bytearray(wal.read_bytes())
@@ -180,7 +178,7 @@ def other_log(path: Path) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make_value", [other_log, lambda _: bytes(200_000)])
-def test_loss_of_power_is_no_damage_whatever_clients_store(
+def test_power_loss_is_not_corruption_whatever_clients_store(
     tmp_path: Path, make_value: Callable[[Path], bytes]
 ) -> None:
     """Any of the pages that were not synced may be on disk. The others are cut off or contain zeros."""
@@ -203,7 +201,7 @@ def test_loss_of_power_is_no_damage_whatever_clients_store(
         assert entries_of(torn)[:20] == expected(20), f"loss {number}"
 
 
-def test_missing_write_ahead_log_is_refused(copy: Path) -> None:
+def test_missing_write_ahead_log_is_rejected(copy: Path) -> None:
     """RocksDB opens without it as if nothing had been written since the last table."""
     wal_of(copy).unlink()
     with pytest.raises(LogCorrupted, match="write-ahead log"):
@@ -218,7 +216,7 @@ def test_missing_log_is_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["CURRENT", "MANIFEST-*"])
-def test_missing_files_of_the_database_are_refused(copy: Path, lost: str) -> None:
+def test_missing_files_of_the_database_are_rejected(copy: Path, lost: str) -> None:
     """An incomplete log must not be mistaken for a new one."""
     for file in copy.glob(lost):
         file.unlink()
@@ -226,7 +224,7 @@ def test_missing_files_of_the_database_are_refused(copy: Path, lost: str) -> Non
         entries_of(copy)
 
 
-def test_directory_that_can_not_be_listed_is_no_damage(tmp_path: Path) -> None:
+def test_directory_that_cannot_be_listed_is_not_corruption(tmp_path: Path) -> None:
     """A missing permission must not be reported as a missing log."""
     path = tmp_path / "log"
     path.write_bytes(b"")
@@ -255,14 +253,14 @@ def crash(store: LogStore, path: Path) -> Path:
 
 
 @pytest.mark.parametrize("kept_part", [0, 0.5, 0.998])
-def test_log_that_has_lost_its_synced_end_is_refused(copy: Path, kept_part: float) -> None:
+def test_log_that_has_lost_its_synced_end_is_rejected(copy: Path, kept_part: float) -> None:
     """The write-ahead log alone looks as it does after a power loss."""
     os.truncate(wal_of(copy), int(wal_of(copy).stat().st_size * kept_part))
     assert_refused(copy)
 
 
 @pytest.mark.parametrize("change", ["vote", "conflict", "snapshot"])
-def test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost(tmp_path: Path, change: str) -> None:
+def test_write_that_does_not_lengthen_the_log_is_reported_only_if_lost(tmp_path: Path, change: str) -> None:
     """A check of the last index would miss the vote, and report the two shorter logs as corrupt."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
@@ -283,7 +281,7 @@ def test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost(tmp_path: P
     assert_refused(crashed)
 
 
-def test_table_that_the_manifest_has_forgotten_is_missed(tmp_path: Path) -> None:
+def test_table_missing_from_the_manifest_is_detected(tmp_path: Path) -> None:
     """The end of the log is there, and the indexes have no gap. But a replaced entry would come back."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
@@ -302,7 +300,7 @@ def test_table_that_the_manifest_has_forgotten_is_missed(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("is_synced", [True, False])
 @pytest.mark.parametrize("resumes_in", ["block", "file"])
-def test_gap_is_damage_only_among_synced_writes(copy: Path, resumes_in: str, is_synced: bool) -> None:
+def test_gap_is_corruption_only_among_synced_writes(copy: Path, resumes_in: str, is_synced: bool) -> None:
     """Unsynced pages reach the disk in any order, and RocksDB replays the records after such a gap."""
     wal = wal_of(copy)
     content = wal.read_bytes()
@@ -322,7 +320,7 @@ def test_gap_is_damage_only_among_synced_writes(copy: Path, resumes_in: str, is_
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
-def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: str) -> None:
+def test_corruption_of_any_file_is_rejected_or_loses_nothing(tmp_path: Path, kind: str) -> None:
     """The log does not depend on RocksDB's lock, id, stored options and diagnostic log."""
     path = tmp_path / "log"
     with closing(LogStore(path, create=True)) as store:
@@ -374,7 +372,9 @@ def test_a_recovered_tail_does_not_depend_on_the_old_files(copy: Path) -> None:
     assert entries_of(durable) == expected(ENTRY_COUNT + 1)
 
 
-def test_a_tail_that_vanishes_after_the_check_is_missed(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tail_that_vanishes_after_the_check_is_detected(
+    copy: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def check_and_lose(path: Path, options: Options, scratch: Path, table_bytes: int) -> dict[str, int]:
         cut = check_integrity(path, options, scratch, table_bytes)
         os.truncate(wal_of(path), 1000)
@@ -411,7 +411,7 @@ def long_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return crash(store, tmp_path / "log")
 
 
-def test_old_tables_are_read_at_a_start_only_after_a_failed_read(long_log: Path) -> None:
+def test_old_tables_are_read_at_startup_only_after_a_failed_read(long_log: Path) -> None:
     table = min(long_log.glob("*.sst"))
     flip(table, table.stat().st_size // 2)
     assert check_log(long_log, Findings(), lambda *_: None) is None

@@ -137,7 +137,7 @@ NAMES = (
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
-def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
+def test_corrupt_row_is_rejected_by_its_index(tmp_path: Path, name: str) -> None:
     """A node with a corrupt log refuses to vote and says why."""
     path = tmp_path / "log"
     write_log(path, [entry(index) for index in range(1, 11)])
@@ -150,7 +150,7 @@ def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
     store.close()
 
 
-def test_term_that_falls_is_refused(tmp_path: Path) -> None:
+def test_decreasing_term_is_rejected(tmp_path: Path) -> None:
     """Invariant: terms never decrease. A row can be intact and still be wrong."""
     path = tmp_path / "log"
     write_log(path, [entry(1, 1), entry(2, 5), entry(3, 5)])
@@ -173,7 +173,7 @@ def long_log(path: Path, corruption: dict[bytes, bytes | None]) -> LogStore:
 
 
 @pytest.mark.slow
-def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Path) -> None:
+def test_opening_reads_the_latest_entries_and_bisects_for_the_rest(tmp_path: Path) -> None:
     """A log of any length opens quickly. Corruption far from the end is found when it is read."""
     store = long_log(tmp_path / "log", {entry_key(1234): b"corrupt"})
     group = store.log()
@@ -187,7 +187,7 @@ def test_opening_reads_the_newest_entries_and_bisects_for_the_rest(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_bisection_believes_no_damaged_row(tmp_path: Path) -> None:
+def test_bisection_does_not_trust_a_corrupt_row(tmp_path: Path) -> None:
     """A wrong term would give the core a log that never existed."""
     path = tmp_path / "log"
     write_log(path, [entry(1, term=7)])
@@ -243,7 +243,7 @@ print(group.last_index, group.hard_state.current_term)
 
 
 @pytest.mark.slow
-def test_store_that_failed_once_refuses_for_good(tmp_path: Path) -> None:
+def test_store_failure_is_permanent(tmp_path: Path) -> None:
     """A failed write or fsync stops the node, even if the disk has free space again."""
     done = subprocess.run(
         [sys.executable, "-c", FULL, str(tmp_path / "log")], capture_output=True, text=True, check=True
@@ -258,7 +258,7 @@ def test_store_that_failed_once_refuses_for_good(tmp_path: Path) -> None:
     store.close()
 
 
-def test_log_in_use_is_refused(tmp_path: Path) -> None:
+def test_log_in_use_is_rejected(tmp_path: Path) -> None:
     """RocksDB locks its directory. The error says what was opened."""
     store = LogStore(tmp_path / "log", create=True)
     with pytest.raises(StorageFailure, match="opening the Raft log"):

@@ -57,7 +57,7 @@ class RowStoreContract:
         assert [key for key, _ in rows_of(store, b"\x01\x00", b"\x01\xff")] == keys[1:4]
         assert rows_of(store, b"\x01\x80", b"\x01\x80") == []
 
-    def test_scan_shows_the_rows_of_the_moment_of_the_call(self, store: RowStore) -> None:
+    def test_scan_is_a_point_in_time_view(self, store: RowStore) -> None:
         """Iterators of rocksdict's snapshots show later writes. This one must not."""
         store.write({b"\x01a": b"1", b"\x01b": b"2"}, [], AppliedState(1, 1))
         untouched, begun = store.scan(b"\x01", None), store.scan(b"\x01", None)
@@ -71,7 +71,7 @@ class RowStoreContract:
         assert found == [b"2", b"1", None, None, b"2"]
         assert rows_of(store) == []
 
-    def test_write_keeps_nothing_of_what_it_was_given(self, store: RowStore) -> None:
+    def test_write_keeps_no_reference_to_its_arguments(self, store: RowStore) -> None:
         """Contract: the caller may change its dict and list afterwards."""
         puts: dict[bytes, bytes | None] = {b"\x01a": b"1"}
         ranges: list[tuple[bytes, bytes]] = []

@@ -69,14 +69,14 @@ READS: dict[str, Callable[[KvStore], object]] = {
 
 
 @pytest.mark.parametrize("name", READS)
-def test_any_read_that_finds_damage_marks_the_state(store: KvStore, tmp_path: Path, name: str) -> None:
+def test_any_read_that_finds_corruption_marks_the_state(store: KvStore, tmp_path: Path, name: str) -> None:
     flip_bit(largest_table(tmp_path / "state"))
     with pytest.raises(StateCorrupted, match="checksum mismatch"):
         READS[name](store)
     assert "checksum mismatch" in read_marker(tmp_path / "state" / SUSPECT_FILE)
 
 
-def test_damage_is_found_in_deleted_rows(store: KvStore, tmp_path: Path) -> None:
+def test_corruption_is_found_in_deleted_rows(store: KvStore, tmp_path: Path) -> None:
     """A scan skips them, but a compaction reads them."""
     flip_bit(largest_table(tmp_path / "state"))
     store.write({}, [(b"\x01", b"\x02")], AppliedState(2, 2))
@@ -99,7 +99,7 @@ def test_a_file_that_is_cut_or_deleted_is_found_while_the_store_is_open(
         check_files(store)
 
 
-def test_a_table_that_a_compaction_has_replaced_is_no_damage(store: KvStore, tmp_path: Path) -> None:
+def test_a_table_that_a_compaction_has_replaced_is_not_corruption(store: KvStore, tmp_path: Path) -> None:
     table = largest_table(tmp_path / "state")
     checks = store.file_checks()
     fill(store, 2)

@@ -44,7 +44,7 @@ def assert_is_state(path: Path, index: int) -> None:
     shutil.rmtree(copy)
 
 
-def test_what_is_sent_is_the_state(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_the_received_snapshot_equals_the_state(tmp_path: Path, snapshot: Snapshot) -> None:
     """Raft §7: the follower gets the leader's state at that entry."""
     incoming = IncomingSnapshot(tmp_path / "incoming", snapshot.manifest)
     assert incoming.missing_bytes == snapshot.manifest.size_bytes
@@ -57,7 +57,7 @@ def test_what_is_sent_is_the_state(tmp_path: Path, snapshot: Snapshot) -> None:
     assert manifest_in(incoming.path) == snapshot.manifest
 
 
-def test_a_restart_goes_on_where_the_bytes_end(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_a_restart_resumes_after_the_received_bytes(tmp_path: Path, snapshot: Snapshot) -> None:
     """A new object finds the files of an old one, and requests only the rest."""
     manifest = snapshot.manifest
     name = table_of(manifest)
@@ -77,7 +77,7 @@ def test_a_restart_goes_on_where_the_bytes_end(tmp_path: Path, snapshot: Snapsho
 @pytest.mark.slow
 @settings(max_examples=examples(30), deadline=None)
 @given(data=st.data())
-def test_files_come_in_turns_and_each_in_order(
+def test_files_are_interleaved_and_each_is_written_in_order(
     tmp_path_factory: pytest.TempPathFactory, snapshot: Snapshot, data: st.DataObject
 ) -> None:
     """Lost, repeated, late and early chunks and restarts have no influence."""
@@ -106,7 +106,7 @@ def test_files_come_in_turns_and_each_in_order(
     assert incoming.finish() == []
 
 
-def test_a_damaged_file_is_dropped_and_asked_for_again(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_a_corrupt_file_is_dropped_and_requested_again(tmp_path: Path, snapshot: Snapshot) -> None:
     """The digest detects corruption in transit, or on the disk while the node was down."""
     manifest = snapshot.manifest
     name = table_of(manifest)
@@ -122,7 +122,7 @@ def test_a_damaged_file_is_dropped_and_asked_for_again(tmp_path: Path, snapshot:
     assert_is_state(incoming.files_path, 8)
 
 
-def test_what_is_too_long_is_dropped_at_a_restart(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_an_oversized_file_is_dropped_at_a_restart(tmp_path: Path, snapshot: Snapshot) -> None:
     """raftkv never writes a file that is longer than announced."""
     incoming = IncomingSnapshot(tmp_path, snapshot.manifest)
     send(snapshot, incoming)
@@ -136,7 +136,7 @@ def test_what_is_too_long_is_dropped_at_a_restart(tmp_path: Path, snapshot: Snap
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("shift", [1, 0])
-def test_tables_that_are_there_are_linked(tmp_path: Path, shift: int) -> None:
+def test_existing_tables_are_linked(tmp_path: Path, shift: int) -> None:
     """A follower that has most tables from an earlier snapshot gets only the others.
 
     Their names may differ.
@@ -180,7 +180,7 @@ def tmp_path_of(snapshot: Snapshot) -> Path:
     return snapshot._path
 
 
-def test_a_damaged_link_leaves_the_other_name_alone(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_a_corrupt_link_leaves_the_other_name_alone(tmp_path: Path, snapshot: Snapshot) -> None:
     """The linked tables may belong to the current state, so they are never written to."""
     own = Path(shutil.copytree(tmp_path_of(snapshot), tmp_path / "own"))
     incoming = IncomingSnapshot(tmp_path / "incoming", snapshot.manifest, have=[own])
@@ -194,7 +194,7 @@ def test_a_damaged_link_leaves_the_other_name_alone(tmp_path: Path, snapshot: Sn
     assert not any((own / name).read_bytes())
 
 
-def test_what_came_of_another_snapshot_is_used_and_removed(tmp_path: Path) -> None:
+def test_a_partial_earlier_snapshot_is_reused_and_removed(tmp_path: Path) -> None:
     """The leader has made a new snapshot.
 
     Complete tables are reused, and the space of the old one is freed.
@@ -217,7 +217,7 @@ def test_what_came_of_another_snapshot_is_used_and_removed(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_snapshot_that_the_disk_has_no_room_for_is_refused(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_a_snapshot_that_the_disk_has_no_space_for_is_rejected(tmp_path: Path, snapshot: Snapshot) -> None:
     """It is rejected before anything is sent.
 
     A full disk would stop the node, because it could not write its log.
@@ -232,7 +232,7 @@ def test_a_snapshot_that_the_disk_has_no_room_for_is_refused(tmp_path: Path, sna
     assert os.listdir(tmp_path) == [snapshot.manifest.snapshot_id.hex()]
 
 
-def test_a_snapshot_leaves_room_for_the_log(
+def test_a_snapshot_leaves_space_for_the_log(
     tmp_path: Path, snapshot: Snapshot, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One byte less than the snapshot and the reserved space is not enough."""
@@ -246,7 +246,7 @@ def test_a_snapshot_leaves_room_for_the_log(
 
 
 @pytest.mark.parametrize("name", ["../manifest", "/etc/passwd", "LOCK", "", "000001.sst", "CURRENT\0"])
-def test_bytes_of_a_file_that_is_not_in_the_snapshot_are_refused(
+def test_bytes_of_a_file_that_is_not_in_the_snapshot_are_rejected(
     tmp_path: Path, snapshot: Snapshot, name: str
 ) -> None:
     """Only files in the manifest are written, whatever a chunk says."""
@@ -264,7 +264,7 @@ def test_bytes_of_a_file_that_is_not_in_the_snapshot_are_refused(
 @pytest.mark.parametrize(
     "lie", [{"index": 9}, {"index": 7}, {"term": 3}, {"log_time_ms": 1}, {"membership": b"others"}]
 )
-def test_a_state_that_is_not_what_the_manifest_says_is_refused(
+def test_a_state_that_does_not_match_the_manifest_is_rejected(
     tmp_path: Path, snapshot: Snapshot, lie: dict[str, int]
 ) -> None:
     """The log would begin after another entry than the last one in the rows."""
@@ -276,7 +276,7 @@ def test_a_state_that_is_not_what_the_manifest_says_is_refused(
     assert list(tmp_path.iterdir()) == [], "a later attempt must not find them"
 
 
-def test_files_that_are_no_database_are_refused(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_files_that_are_not_a_database_are_rejected(tmp_path: Path, snapshot: Snapshot) -> None:
     """The manifest can lack a table. Then each digest is correct, but the snapshot is incomplete."""
     files = tuple(file for file in snapshot.manifest.files if file.name != table_of(snapshot.manifest))
     incoming = IncomingSnapshot(tmp_path, replace(snapshot.manifest, files=files))
@@ -285,7 +285,7 @@ def test_files_that_are_no_database_are_refused(tmp_path: Path, snapshot: Snapsh
         incoming.finish()
 
 
-def test_what_is_finished_outlives_a_loss_of_power(tmp_path: Path, snapshot: Snapshot) -> None:
+def test_a_finished_snapshot_survives_a_power_loss(tmp_path: Path, snapshot: Snapshot) -> None:
     """Linked files, files from before a restart, and all parent directories are synced as well."""
     own = Path(shutil.copytree(tmp_path_of(snapshot), tmp_path / "own"))
     incoming = IncomingSnapshot(tmp_path / "incoming", snapshot.manifest, have=[own])

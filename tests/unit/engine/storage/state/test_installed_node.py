@@ -42,7 +42,7 @@ def install_and_crash(node: NodeProcess, snapshot: Snapshot) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_goes_on_from_an_install_that_a_crash_cut_off(tmp_path: Path) -> None:
+def test_a_node_recovers_from_a_crash_during_an_install(tmp_path: Path) -> None:
     """Its log has none of the snapshot's entries, yet it serves all the data and resumes replication."""
     with Cluster(tmp_path) as cluster:
         cluster.start_and_wait()

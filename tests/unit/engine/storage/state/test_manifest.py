@@ -94,7 +94,7 @@ def with_table(name: str, size_bytes: int = 1) -> Manifest:
         "9" * 30 + ".sst",
     ],
 )
-def test_names_that_no_snapshot_has_are_refused(name: str) -> None:
+def test_invalid_file_names_are_rejected(name: str) -> None:
     """Names from a peer become paths, so only the known kinds of plain names are allowed."""
     with pytest.raises(ProtocolError, match="invalid snapshot file name"):
         Manifest.decode(with_table(name).encode())
@@ -117,12 +117,12 @@ def test_names_that_no_snapshot_has_are_refused(name: str) -> None:
         (replace(MANIFEST, files=(SnapshotFile("CURRENT", 65, DIGEST), FILES[2])), "65 bytes in CURRENT"),
     ],
 )
-def test_manifests_that_no_node_makes_are_refused(manifest: Manifest, text: str) -> None:
+def test_invalid_manifests_are_rejected(manifest: Manifest, text: str) -> None:
     with pytest.raises(ProtocolError, match=text):
         Manifest.decode(manifest.encode())
 
 
-def test_a_manifest_of_too_many_bytes_is_refused_unread() -> None:
+def test_a_manifest_of_too_many_bytes_is_rejected_unread() -> None:
     with pytest.raises(ProtocolError, match="snapshot manifest is too large"):
         Manifest.decode(bytes(MANIFEST_BYTES_MAX + 1))
 
@@ -133,7 +133,7 @@ def with_checksum(body: bytes) -> bytes:
 
 
 @given(data=st.data())
-def test_any_damage_is_refused(data: st.DataObject) -> None:
+def test_any_corruption_is_rejected(data: st.DataObject) -> None:
     """For any corruption, also with a correct checksum, the result is a manifest or ProtocolError."""
     content = bytearray(MANIFEST.encode())
     position = data.draw(st.integers(0, len(content) - 1))
@@ -154,7 +154,7 @@ def test_any_damage_is_refused(data: st.DataObject) -> None:
 
 
 @given(content=st.binary(max_size=200))
-def test_any_bytes_with_a_checksum_that_fits_are_refused_or_a_manifest(content: bytes) -> None:
+def test_any_bytes_with_a_checksum_that_fits_are_rejected_or_a_manifest(content: bytes) -> None:
     try:
         Manifest.decode(with_checksum(b"\x02" + content))
     except ProtocolError:
@@ -162,7 +162,7 @@ def test_any_bytes_with_a_checksum_that_fits_are_refused_or_a_manifest(content: 
     raise AssertionError("200 random bytes hold no names")
 
 
-def test_a_count_without_end_reserves_no_memory() -> None:
+def test_a_huge_count_allocates_no_memory() -> None:
     body = MANIFEST.encode()[4:]
     at = body.index(b"members") + len(b"members")
     with pytest.raises(ProtocolError, match="4294967295 files"):

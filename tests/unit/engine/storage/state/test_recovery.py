@@ -36,7 +36,7 @@ def applied(index: int, term: int) -> AppliedState:
 
 @pytest.mark.parametrize("index", [4, 5, 10])
 @pytest.mark.parametrize("installed", [None, EntryId(3, 4), EntryId(2, 2), EntryId(3, 5)])
-def test_a_state_that_the_log_goes_on_behind_is_left_alone(
+def test_a_state_that_matches_the_log_is_left_alone(
     log: GroupLog, index: int, installed: EntryId | None
 ) -> None:
     """The last entry of an earlier install is in the log, is its boundary, or is before it."""
@@ -44,14 +44,14 @@ def test_a_state_that_the_log_goes_on_behind_is_left_alone(
     assert (log.boundary, log.last_index) == (EntryId(3, 4), 10)
 
 
-def test_a_fresh_node_agrees_with_itself(tmp_path: Path) -> None:
+def test_a_fresh_node_is_consistent(tmp_path: Path) -> None:
     store = LogStore(tmp_path, create=True)
     recover_log(store.log(), AppliedState(), None)
     assert store.log().last_index == 0
     store.close()
 
 
-def test_a_state_that_the_log_lacks_and_that_grew_here_is_damage(log: GroupLog) -> None:
+def test_a_locally_applied_state_ahead_of_the_log_is_corruption(log: GroupLog) -> None:
     """An entry is synced in the log before it is applied, so the log has lost it."""
     for index, term in ((11, 3), (10, 4), (10, 2), (3, 3), (0, 0), (4, 2)):
         with pytest.raises(LogCorrupted, match="but the log does not") as corrupted:
@@ -85,9 +85,7 @@ def test_an_unfinished_install_is_finished(log: GroupLog, installed: EntryId) ->
         (applied(10, 3), EntryId(4, 4)),
     ],
 )
-def test_an_install_that_both_have_gone_on_from_is_not_repeated(
-    log: GroupLog, state: AppliedState, installed: EntryId
-) -> None:
+def test_a_completed_install_is_not_repeated(log: GroupLog, state: AppliedState, installed: EntryId) -> None:
     """The log was reset before anything more was applied, and before the term was saved."""
     with pytest.raises(LogCorrupted) as corrupted:
         recover_log(log, state, installed)

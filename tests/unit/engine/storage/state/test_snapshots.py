@@ -19,7 +19,7 @@ from raftkv.raft.types import ProtocolError
 from tests.unit.engine.storage.states import MEMBERSHIP, fill, holds, snapshot_at
 
 
-def test_a_snapshot_names_its_place_and_its_files(tmp_path: Path) -> None:
+def test_a_snapshot_records_its_log_position_and_files(tmp_path: Path) -> None:
     """Raft Figure 13: lastIncludedIndex and lastIncludedTerm, and the membership (thesis 5.1)."""
     manifest = snapshot_at(tmp_path, 3, 8).manifest
     assert (manifest.index, manifest.term, manifest.log_time_ms) == (8, 2, 80)
@@ -34,7 +34,7 @@ def test_a_snapshot_names_its_place_and_its_files(tmp_path: Path) -> None:
     assert type(manifest).decode(manifest.encode()) == manifest
 
 
-def test_a_snapshot_stays_while_the_state_moves_on(tmp_path: Path) -> None:
+def test_a_snapshot_is_unaffected_by_later_writes(tmp_path: Path) -> None:
     """Tables are shared and never change. The state's own copy may be compacted away."""
     store = KvStore(tmp_path / "state", create=True)
     fill(store, 1)
@@ -57,7 +57,7 @@ def test_a_snapshot_stays_while_the_state_moves_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_checkpoint_itself_says_how_far_it_has_come(tmp_path: Path) -> None:
+def test_the_applied_index_is_read_from_the_checkpoint(tmp_path: Path) -> None:
     """The store's applied index can change during the checkpoint, because rows are written all the time."""
     store = KvStore(tmp_path / "state", create=True)
     fill(store, 1)
@@ -107,7 +107,7 @@ def test_reading_the_applied_index_changes_nothing(tmp_path: Path) -> None:
         ("CURRENT", 5, -1),
     ],
 )
-def test_ranges_that_are_not_there_are_refused(tmp_path: Path, name: str, offset: int, length: int) -> None:
+def test_ranges_that_are_not_there_are_rejected(tmp_path: Path, name: str, offset: int, length: int) -> None:
     """A peer requests ranges by file name."""
     snapshot = snapshot_at(tmp_path, 5)
     with pytest.raises(ProtocolError):
@@ -115,7 +115,7 @@ def test_ranges_that_are_not_there_are_refused(tmp_path: Path, name: str, offset
     assert snapshot.read("CURRENT", 0, 9) == b"MANIFEST-"
 
 
-def test_a_file_that_shrinks_or_goes_is_a_storage_failure(tmp_path: Path) -> None:
+def test_a_truncated_or_deleted_file_is_a_storage_failure(tmp_path: Path) -> None:
     snapshot = snapshot_at(tmp_path, 5)
     current = tmp_path / "snapshots" / "1" / "CURRENT"
     current.write_bytes(b"M")

@@ -117,7 +117,7 @@ def test_the_time_of_a_scan_counts_only_if_it_has_skipped_deleted_rows(
     assert store.take_skipping_ns() == 0
 
 
-def test_scan_shows_the_moment_of_its_call(store: KvStore) -> None:
+def test_scan_shows_the_rows_as_of_its_call(store: KvStore) -> None:
     """Contract of scan: the view is from the call, not from the first row.
 
     Flushes and compactions don't change it.
@@ -191,7 +191,7 @@ def test_iterator_of_rocksdict_keeps_the_database_locked(path: Path) -> None:
     open_plain(path).close()
 
 
-def test_dropped_scan_is_forgotten(store: KvStore) -> None:
+def test_dropped_scan_is_released(store: KvStore) -> None:
     """An unused view must not keep deleted files on the disk."""
     scans = [store.scan(b"\x01", None) for _ in range(10)]
     next(scans[0])
@@ -201,7 +201,7 @@ def test_dropped_scan_is_forgotten(store: KvStore) -> None:
     assert len(store._scans) == 0
 
 
-def test_scan_that_meets_a_damaged_block_raises(path: Path) -> None:
+def test_scan_that_meets_a_corrupt_block_raises(path: Path) -> None:
     """rocksdict's `items()` ends there without an error, so data would be missing silently."""
     store = KvStore(path, create=True)
     store.write({b"\x01%06d" % n: bytes([n % 251]) * 100 for n in range(5000)}, [], AppliedState(1, 1))
@@ -268,7 +268,7 @@ def stall(store: KvStore) -> None:
     stop_writes(store._database)
 
 
-def test_refused_write_of_rocksdict_has_consumed_its_batch(path: Path) -> None:
+def test_rejected_write_of_rocksdict_has_consumed_its_batch(path: Path) -> None:
     """This is why the store creates a batch for each attempt.
 
     Writing the same batch again would write nothing.
@@ -292,7 +292,7 @@ def test_refused_write_of_rocksdict_has_consumed_its_batch(path: Path) -> None:
     database.close()
 
 
-def test_refused_write_changes_nothing_and_may_be_made_again(path: Path) -> None:
+def test_rejected_write_changes_nothing_and_may_be_made_again(path: Path) -> None:
     """A rejected write loses nothing, and is stored once in the end."""
     store = KvStore(path, create=True)
     stall(store)
@@ -317,7 +317,7 @@ def test_refused_write_changes_nothing_and_may_be_made_again(path: Path) -> None
     store.close()
 
 
-def test_refused_write_is_not_counted_as_durable(path: Path) -> None:
+def test_rejected_write_is_not_counted_as_durable(path: Path) -> None:
     """Invariant of durable_index: a flush after the rejection has flushed all earlier writes."""
     store = KvStore(path, create=True)
     stall(store)
@@ -393,7 +393,7 @@ def put_and_flush(store: KvStore, rows: dict[bytes, bytes | None]) -> None:
 
 
 @pytest.mark.slow
-def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
+def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_space(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv_store, "_COMPACTION_BYTES", 3 << 20)
@@ -414,7 +414,7 @@ def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
     store.close()
 
 
-def test_flush_waits_until_the_disk_has_room_for_it(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_waits_until_the_disk_has_space_for_it(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed flush stops the node. SAVE, from any client, stopped nodes whose disk was nearly full."""
     monkeypatch.setattr(kv_store, "_SPACE_POLL_SECONDS", 0)
     usage = shutil.disk_usage(path.parent)
@@ -473,7 +473,7 @@ os._exit(0)
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("flushed", [0, 1, 7, 10])
-def test_crash_throws_the_state_back_to_its_flush(path: Path, flushed: int) -> None:
+def test_crash_reverts_the_state_to_its_last_flush(path: Path, flushed: int) -> None:
     """After a crash the state is exactly that of some applied index, where the replay begins."""
     subprocess.run([sys.executable, "-c", LOSER, str(path), str(flushed)], check=True)
     store = KvStore(path, create=False)
@@ -493,7 +493,7 @@ def test_missing_state_is_not_replaced_by_an_empty_one(path: Path) -> None:
     assert [file.name for file in path.iterdir()] == ["SUSPECT"]
 
 
-def test_state_in_use_is_refused(store: KvStore, path: Path) -> None:
+def test_state_in_use_is_rejected(store: KvStore, path: Path) -> None:
     """RocksDB locks its directory. The error says what was opened."""
     assert store.applied.index == 1
     with pytest.raises(StorageFailure, match="opening the state"):
@@ -501,7 +501,7 @@ def test_state_in_use_is_refused(store: KvStore, path: Path) -> None:
 
 
 @pytest.mark.parametrize("row", [b"", b"short"])
-def test_damaged_applied_state_is_refused(path: Path, row: bytes) -> None:
+def test_corrupt_applied_state_is_rejected(path: Path, row: bytes) -> None:
     """Without the index, the replay could begin at the wrong place and apply entries twice."""
     KvStore(path, create=True).close()
     database = open_plain(path)
@@ -512,7 +512,7 @@ def test_damaged_applied_state_is_refused(path: Path, row: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", ["text", 7, None])
-def test_mistake_of_the_caller_is_no_failure_of_the_disk(store: KvStore, key: object) -> None:
+def test_caller_error_is_not_a_storage_failure(store: KvStore, key: object) -> None:
     """A bug must not look like a broken disk."""
     with pytest.raises((TypeError, ValueError, KeyError)):
         store.get(key)  # type: ignore[arg-type]
@@ -554,7 +554,7 @@ print(len(failures), len(set(map(id, failures))), store.durable_index, store.app
 
 
 @pytest.mark.slow
-def test_store_that_failed_once_refuses_for_good(path: Path) -> None:
+def test_store_failure_is_permanent(path: Path) -> None:
     """A failed write or fsync stops the node, even if the disk has free space again."""
     done = subprocess.run([sys.executable, "-c", FULL, str(path)], capture_output=True, text=True, check=True)
     first, counts = done.stdout.splitlines()
