@@ -32,7 +32,7 @@ def output_of(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 def has_passed_in_namespaces(request: pytest.FixtureRequest, tmp_path: Path) -> bool:
-    """Run the calling test in namespaces of its own, and return True. There, return False."""
+    """Rerun the calling test in new namespaces and return True. Inside them, return False."""
     if isolation.is_inside():
         return False
     if reason := isolation.unavailable_reason():
@@ -44,7 +44,7 @@ def has_passed_in_namespaces(request: pytest.FixtureRequest, tmp_path: Path) -> 
 
 @dataclass(frozen=True, slots=True)
 class Container:
-    """A program and all that it is given."""
+    """A command with its environment variables and mounts."""
 
     command: Sequence[str]
     environment: Mapping[str, str]
@@ -54,7 +54,7 @@ class Container:
 
 
 class Site:
-    """Hosts that know each other by name. Their programs end with the namespaces of the test."""
+    """A set of hosts that resolve each other by name. Their processes exit with the test namespaces."""
 
     def __init__(self, names: Sequence[str], directory: Path) -> None:
         self._hosts = dict(zip(names, Hosts(len(names)).open(), strict=True))
@@ -69,7 +69,7 @@ class Site:
             file.write(f"{self.addresses[name]} {alias}\n")
 
     def start(self, name: str, container: Container, instance: str = "") -> None:
-        """Start a main program of a host. Its output is that of the test."""
+        """Start a main process on a host. It inherits the test's stdout and stderr."""
         self._running[name, instance] = subprocess.Popen(self._command(name, container))
 
     def run(self, name: str, container: Container) -> int:
@@ -77,7 +77,7 @@ class Site:
         return subprocess.run(self._command(name, container), timeout=SECONDS_MAX).returncode
 
     def wait(self, name: str, instance: str = "") -> int:
-        """Wait until a main program ends by itself, and return its exit code."""
+        """Wait for a main process to exit, and return its exit code."""
         return self._running.pop((name, instance)).wait(SECONDS_MAX)
 
     def stop(self, name: str, instance: str = "") -> int:
@@ -87,7 +87,7 @@ class Site:
         return process.wait(SECONDS_MAX)
 
     def check_running(self) -> None:
-        """Fail if a main program has ended by itself."""
+        """Fail if a main process has exited unexpectedly."""
         assert [name for name, process in self._running.items() if process.poll() is not None] == []
 
     def _command(self, name: str, container: Container) -> list[str]:

@@ -101,7 +101,7 @@ class Shell:
         wait_until(lambda: self.attempt("sh", "-ec", check).returncode == 0, "all nodes are ready")
 
     def check(self, block: Block) -> None:
-        """Run an example. Raises AssertionError if it fails, or prints something else than it shows."""
+        """Run an example. Raises AssertionError if it fails, or its output differs from the page."""
         if block.language == "python":
             done = self.attempt(sys.executable, "-c", block.code)
             assert done.returncode == 0, f"{block.code}\n{done.stderr}"

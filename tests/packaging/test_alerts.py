@@ -51,7 +51,7 @@ RELEASE_AGE = "raftkv_shard_release_age_seconds"
 REACHABLE = 'raftkv_shard_reachable{other="%d"}'
 NEEDS_REPAIR = "raftkv_shard_needs_repair"
 SHARED = "raftkv_shard_shared_version"
-#: The alerts that name no shard: one comes from `up`, and the other concerns the whole cluster.
+#: Alerts without a shard label: one is derived from `up`, and the other is cluster-wide.
 WITHOUT_SHARD = ("NodeDown", "MixedVersions")
 
 
@@ -63,7 +63,7 @@ def histogram(name: str, count: int, slow_count: int = 0) -> dict[str, float]:
 
 
 def healthy(node_id: int, minute: int) -> dict[str, float]:
-    """Node 1 leads. There are 1000 writes a minute, and a backup of node 2 each day."""
+    """Return a healthy node's samples: node 1 is the leader, 1000 writes/min, daily backups of node 2."""
     others = [other for other in NODE_IDS if other != node_id]
     return {
         "up": 1,
@@ -104,9 +104,9 @@ def without_node_3(node_id: int, minutes: int) -> Samples:
 
 
 def rolling_upgrade(node_id: int, minutes: int) -> Samples:
-    """One node after the other is down for three minutes, and the next one stops a minute later.
+    """Return samples for a rolling upgrade: each node is down for three minutes, with one-minute gaps.
 
-    It is the worst case: each one is the leader when it stops, and its clients have slow and failed writes.
+    This is the worst case: each node is the leader when it stops, so clients see slow and failed writes.
     """
     stopped_count = min(3, minutes // 4 + 1)
     down_id = stopped_count if minutes < 12 and minutes % 4 < 3 else 0
@@ -127,7 +127,7 @@ def rolling_upgrade(node_id: int, minutes: int) -> Samples:
     if down_id:
         samples |= {CONNECTED % down_id: 0, TOLERANCE: 0, HEALTH: 1}
         samples |= {LAG % down_id: 1000 * (minutes % 4)}
-    elif minutes < 12:  # the scrape meets an election
+    elif minutes < 12:  # the scrape coincides with an election
         samples["raftkv_server_has_leader"] = 0
     return samples
 
@@ -284,7 +284,7 @@ def test_a_healthy_shard_hides_no_fault_of_another_one(name: str, tmp_path: Path
 
 
 def test_becoming_shard_1_causes_no_alert(tmp_path: Path) -> None:
-    """The series without the label end. Their last backup gets old, but that does not count."""
+    """The unlabeled series end, and their aging backup timestamp must not trigger an alert."""
 
     def scrapes(minute: int) -> dict[str, tuple[str, Samples]]:
         shard = "1" if minute >= FAULT_MINUTE else ""

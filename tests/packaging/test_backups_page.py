@@ -23,7 +23,7 @@ from tests.packaging.examples import (
 )
 from tests.support.waiting import wait_until
 
-#: The reader replaces this by the option in their own list.
+#: Readers replace this with the option from their own backup list.
 SHOWN_OPTION = "--at 1155"
 
 

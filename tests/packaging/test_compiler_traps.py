@@ -1,4 +1,4 @@
-"""The check for traps of the compiler finds a sample of each kind."""
+"""Checks that `compiler_traps` detects a sample of each kind of trap."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.packaging.compiler_traps import traps_in_classes, traps_in_code
 
-#: Each comment is a part of the complaint about its line.
+#: Each comment is a substring of the finding expected for its line.
 FUNCTIONS = """
 from collections.abc import Iterator
 from typing import Any

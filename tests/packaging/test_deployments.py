@@ -103,9 +103,9 @@ def check_cluster(site: Site, ports: Mapping[str, int], announced: Mapping[str, 
 
 
 def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[str, tuple[str, int]]) -> None:
-    """All Sentinel ports name the same node, without a password. Its standalone port needs the password.
+    """Check that all Sentinel ports report the same node without AUTH, and that the node requires AUTH.
 
-    `standalone` has the address that clients must be told for each node.
+    `standalone` maps each node to the address that must be advertised to clients.
     """
 
     def named_by_all() -> str | None:
@@ -184,7 +184,7 @@ def container_of_unit(name: str, etc: Path, root: Path, instance: str = "node") 
 
 
 def has_reported_ready(site: Site, notices: socket.socket) -> bool:
-    """True if the next notification to systemd has arrived, and ends the start of the service."""
+    """True if the next notification to systemd has arrived, and reports that the service is ready."""
     site.check_running()
     return bool(select.select([notices], [], [], 0)[0]) and b"READY=1" in notices.recv(4096).splitlines()
 
@@ -203,7 +203,7 @@ def start_unit(site: Site, name: str, unit: Container, *label: str) -> None:
 
 @pytest.mark.needs_tool("systemd-analyze")
 def test_units_are_valid_and_confined(tmp_path: Path) -> None:
-    """systemd only warns about a misspelt key. An exposure of 20 is 2.0 on its scale of 10."""
+    """systemd only warns about a misspelled key. An exposure of 20 is 2.0 on its scale of 10."""
     units = [tmp_path / path.name for path in UNITS.glob("raftkv*")]
     for unit in units:
         unit.write_text((UNITS / unit.name).read_text().replace("/opt/raftkv", sys.prefix))
@@ -242,7 +242,7 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
 def test_the_unit_runs_two_shards_on_the_same_machines(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    """The first one has a key before it becomes a shard."""
+    """The first cluster already has a key when it becomes a shard."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     examples = {instance: (UNITS / f"{instance}.toml").read_text() for instance in ("node", "shard2")}
@@ -308,7 +308,7 @@ def test_dockerfile_is_valid_and_gets_its_files() -> None:
 
 
 def test_health_check_outlasts_a_busy_node() -> None:
-    """Such a node answers nothing, and recovers by itself."""
+    """A busy node is unresponsive, but recovers without a restart."""
     options = dict(re.findall(r"--(\w+)=(\d+)", instruction("HEALTHCHECK")))
     assert int(options["timeout"]) * int(options["retries"]) * 1000 > ServerConfig().busy_ms_max
 
@@ -322,7 +322,7 @@ def test_image_exposes_the_ports_that_its_node_opens() -> None:
 @pytest.mark.needs_tool("bwrap")
 @pytest.mark.needs_tool("tini")
 def test_image_serves_with_only_a_password(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Options without a command are those of the server, as in the image of Redis."""
+    """Options without a subcommand go to the server, as in the Redis image."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     site = Site(["node"], tmp_path)
@@ -340,7 +340,7 @@ def test_image_serves_with_only_a_password(request: pytest.FixtureRequest, tmp_p
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("docker-compose")
 def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """`config` validates the file and resolves it. The health check fails until the cluster serves."""
+    """`config` validates the file and resolves it. The health check fails until the cluster is up."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     shutil.copy(CHECKOUT / "docker/compose.yaml", tmp_path)
@@ -400,7 +400,7 @@ SERVICE = "raftkv-client.shop.svc"
 #: `container_of_pod` replaces this archive by the directory `bucket`.
 BUCKET = "s3://bucket"
 WITH_USERS = ("metrics.enabled=true", f"backup.url={BUCKET}")
-#: Objects by kind and name. The name of a Job lacks its hash.
+#: Objects by kind and name. Job names omit the hash suffix.
 Objects = dict[tuple[str, str], Any]
 
 
@@ -607,7 +607,7 @@ def test_chart_restarts_no_node_for_users_or_a_third_shard() -> None:
 @pytest.mark.needs_tool("helm")
 @pytest.mark.needs_tool("redis-cli")
 def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Pod 3 loses its volume, and the backup takes another node. At last the cluster shrinks to one node."""
+    """Pod 3 loses its volume, and the backup switches nodes. Finally, the cluster shrinks to one node."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     pods = ["raftkv-1", "raftkv-2", "raftkv-3"]
@@ -649,7 +649,7 @@ def test_chart_runs_a_cluster_and_its_jobs(request: pytest.FixtureRequest, tmp_p
 def test_chart_adds_restores_and_removes_a_shard_with_tls(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    """The hook refuses each step until the cluster is prepared. The certificate lacks 127.0.0.1."""
+    """The hook rejects each step until the cluster is prepared. The certificate omits 127.0.0.1."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     pods = ["raftkv-1", "raftkv-shard2-1"]
@@ -669,7 +669,7 @@ def test_chart_adds_restores_and_removes_a_shard_with_tls(
     release.back_up(1)
     assert release.maybe_upgrade("shards=2", f"restore.url={BUCKET}")
     assert release.site.stop(f"raftkv-1.{DOMAIN}") == 0
-    assert release.initialize(*pods) == {0}, "a shard that the archive lacks begins empty"
+    assert release.initialize(*pods) == {0}, "a shard missing from the archive starts empty"
     for pod in pods:
         release.start(pod)
     assert release.run_job("Job", "raftkv-setup") == 0
@@ -699,7 +699,7 @@ def test_chart_adds_restores_and_removes_a_shard_with_tls(
 def test_the_same_values_restore_only_once(
     request: pytest.FixtureRequest, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """After that a new pod joins, and the loss of all volumes needs a person."""
+    """After the first restore, a new pod joins normally, and losing all volumes requires an operator."""
     if has_passed_in_namespaces(request, tmp_path):
         return
     pods = ["raftkv-1", "raftkv-2"]

@@ -155,17 +155,17 @@ def anchors(text: str) -> set[str]:
 
 
 def test_configuration_page_lists_the_settings_of_the_code() -> None:
-    """After a change of the settings run `python -m tests.packaging.test_docs`."""
+    """After changing a setting, run `python -m tests.packaging.test_docs`."""
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration_page()
 
 
 def test_commands_page_lists_the_commands_of_the_table() -> None:
-    """After a change of the commands run `python -m tests.packaging.test_docs`."""
+    """After changing a command, run `python -m tests.packaging.test_docs`."""
     assert COMMANDS.read_text(encoding="utf-8") == commands_page()
 
 
 def test_metrics_page_lists_the_metrics_of_the_table() -> None:
-    """After a change of the metrics run `python -m tests.packaging.test_docs`."""
+    """After changing a metric, run `python -m tests.packaging.test_docs`."""
     assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 

@@ -6,7 +6,7 @@ The language of a fenced block decides what happens to it:
     sh        is run, and must succeed
     python    is run, and must succeed
     toml      must be a valid configuration of a node
-    text      is no example: a log line, a layout or a diagram
+    text      is not an example: a log line, a layout or a diagram
 
 Any other block needs one of these comments in the line before it:
 
@@ -52,7 +52,7 @@ PREPARATIONS = {
 
 
 def is_accounted_for(block: Block) -> bool:
-    """True if this module checks the block, if it is no example, or if its comment is valid."""
+    """True if this module checks the block, if it is not an example, or if its comment is valid."""
     if block.comment.startswith("tested by "):
         return (ROOT / block.comment.removeprefix("tested by ")).is_file()
     if block.comment:

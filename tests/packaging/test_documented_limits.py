@@ -47,7 +47,7 @@ def test_page_has_the_numbers_of_the_code(name: str) -> None:
 
 @pytest.mark.parametrize("name", PHRASES)
 def test_page_has_the_defaults_of_the_settings(name: str) -> None:
-    """A default is in the second cell of a row that begins with the setting, or in brackets behind it."""
+    """A default is in the second cell of a row that begins with the setting, or in brackets after it."""
     page, config = (ROOT / "docs" / name).read_text(encoding="utf-8"), ServerConfig()
     named = re.findall(rf"^\| `(\w+)`[^|]*\| {NUMBER}", page, re.M)
     named += re.findall(rf"`(\w+)`\**\s\({NUMBER}", page)

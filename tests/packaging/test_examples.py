@@ -1,4 +1,4 @@
-"""The examples of the library, each as three processes in terminals, of which the leader is killed."""
+"""Runs each library example as three processes in terminals, and kills the leader."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class Example:
         self.terminals = [Terminal(directory / name, number) for number in (1, 2, 3)]
 
     def leader(self) -> Terminal:
-        """Wait until all replicas that run have named the same one of them as the leader."""
+        """Wait until all running replicas agree on a running leader, and return it."""
 
         def agreed() -> Terminal | None:
             running = [each for each in self.terminals if each.process.poll() is None]

@@ -141,7 +141,7 @@ def _filled(text: str, indent: str = "") -> str:
 
 
 def test_reference_shows_the_current_docstrings() -> None:
-    """After a change of a docstring run `python -m tests.packaging.test_library_reference`."""
+    """After changing a docstring, run `python -m tests.packaging.test_library_reference`."""
     assert (PAGES / "api.md").read_text(encoding="utf-8") == reference_page()
 
 

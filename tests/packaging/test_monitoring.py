@@ -1,4 +1,4 @@
-"""Checks that the page of metrics, the scrape configuration, the alerts and the dashboard fit together."""
+"""Checks that the metrics page, scrape configuration, alerts and dashboard are consistent."""
 
 from __future__ import annotations
 

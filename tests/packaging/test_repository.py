@@ -1,4 +1,4 @@
-"""The lock files, the hosted workflows, and the folders of the tests."""
+"""Checks the lock files, the hosted CI workflows and the test directory layout."""
 
 from __future__ import annotations
 

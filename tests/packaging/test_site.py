@@ -19,11 +19,11 @@ def test_every_page_is_in_the_navigation_once() -> None:
 
 
 def test_site_builds_without_a_warning(tmp_path: Path) -> None:
-    """Warnings are about links to pages or headings that the site lacks."""
+    """MkDocs warns about links to missing pages or headings."""
     shutil.copy(CHECKOUT / "mkdocs.yml", tmp_path)
     shutil.copytree(CHECKOUT / "docs", tmp_path / "docs")
     output_of(Path(sys.executable).with_name("zensical"), "build", "--strict", cwd=tmp_path)
     for page in tmp_path.glob("site/**/*.html"):
-        # Unlike GitHub, the site shows these as text if they lack an empty line before them, or indentation.
+        # Unlike GitHub, the site renders these as text without a preceding blank line or indentation.
         for paragraph in re.findall(r"<p>(.*?)</p>", page.read_text(), re.S):
             assert not re.search(r"```|^ *(\* |\d+\. |\|)|^<code>[^<]*\n[^<]*</code>$", paragraph, re.M), page

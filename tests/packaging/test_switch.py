@@ -1,6 +1,6 @@
 """Follows the page "Migrate from Redis" with a real Redis and Sentinel, while a client keeps writing.
 
-The test runs every block of the page. Between the sections it does what the page asks for in words.
+The test runs every block of the page. Between the sections it performs the steps described in prose.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""On a system or a Python that raftkv does not support, every way in says what to do."""
+"""On an unsupported OS or Python version, every entry point explains what to do."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_wheel_has_every_file_of_the_package(source: Path, wheel: Path) -> None:
-    """Files other than Python's must be listed as package-data in pyproject.toml."""
+    """Non-Python files must be listed as package-data in pyproject.toml."""
     files = {str(path.relative_to(source)) for path in (source / "raftkv").rglob("*") if path.is_file()}
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == files
@@ -80,7 +80,7 @@ def test_cluster_and_pytest_fixtures_work_after_pip_install(wheel: Path, tmp_pat
 def test_node_runs_with_uvx_and_needs_no_compiler(
     python: str, source: Path, wheel: Path, tmp_path: Path
 ) -> None:
-    """From a folder, as docs/operate/install.md shows. uvx gets only versions that have wheels."""
+    """Installs from a directory, as in docs/operate/install.md. uvx may only use wheels."""
     options = ("--quiet", "--no-python-downloads", "--python", python)
     wanted = tmp_path / "wanted.txt"
     wanted.write_text(wheel.as_uri())

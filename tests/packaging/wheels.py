@@ -28,7 +28,7 @@ def check_server(
     server = subprocess.Popen(command, cwd=directory, env=environment, stdin=subprocess.DEVNULL)
 
     def is_written() -> bool:
-        assert server.poll() is None, f"{command} has ended"
+        assert server.poll() is None, f"{command} has exited"
         try:
             return ask(port, "SET", "greeting", "hello") == b"OK"
         except NoAnswer:

@@ -1,1 +1,1 @@
-"""Whole clusters on virtual time, with faults that a seed decides."""
+"""Deterministic simulations of whole clusters, with virtual time and seeded faults."""

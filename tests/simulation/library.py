@@ -32,7 +32,7 @@ class Overdrawn(Refusal):
 
 class Bank(Locks):
     cents: Table[str, int]
-    #: How often each transfer was done.
+    #: How many times each transfer was applied.
     receipts: Table[str, int]
     notes: Table[str, str]
     count: int = 0
@@ -83,7 +83,7 @@ def now() -> float:
 
 
 async def settled(call: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Repeat a call until it has an outcome."""
+    """Retry a call until its outcome is known."""
     while True:
         with suppress(*UNSETTLED):
             return await call(*args)
@@ -93,7 +93,7 @@ async def settled(call: Callable[..., Awaitable[T]], *args: Any) -> T:
 async def under_faults(
     cluster: SimulatedCluster[Any], *steps: Callable[[], Awaitable[object]], seconds: float = 6
 ) -> None:
-    """Repeat each step in a task of its own, during random faults, and a last time after them."""
+    """Run each step in a loop in its own task during random faults, and once more afterward."""
 
     async def repeat(step: Callable[[], Awaitable[object]]) -> None:
         while now() < end:

@@ -1,4 +1,4 @@
-"""Nodes that stop only after RAFT DRAIN never cost the majority, and a shutdown of all nodes never hangs."""
+"""Stopping nodes after RAFT DRAIN never loses quorum, and a full cluster shutdown never hangs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def reply_at(cluster: Cluster, node_id: int) -> object:
 
 
 def drained(cluster: Cluster, *node_ids: int) -> set[int]:
-    """Drain these nodes at once, for at most half a second. Return those that may stop."""
+    """Drain these nodes concurrently for up to half a second. Return the nodes that are safe to stop."""
     done: set[int] = set()
     for _ in range(5):
         done |= {each for each in node_ids if each not in done and isinstance(reply_at(cluster, each), bytes)}
@@ -219,7 +219,7 @@ def test_an_invalid_request_is_refused(fields: list[object]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "seed"), [(3, 1), (5, 3)])
 def test_nodes_that_drain_and_restart_at_random_keep_a_majority(count: int, seed: int) -> None:
-    """The last node never drains, so this is no shutdown. Leadership moves at random too."""
+    """The last node never drains, so this is not a full shutdown. Leadership moves at random too."""
     random = Random(seed)
     cluster = Cluster(count, seed=seed)
     cluster.elect(1)

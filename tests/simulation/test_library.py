@@ -1,4 +1,4 @@
-"""The library under crashes and cuts in virtual time. For more seeds, pass `--raftkv-seeds=300`."""
+"""Tests the library under simulated crashes and partitions. For more seeds, pass `--raftkv-seeds=300`."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_same_seed_gives_the_same_run(raftkv_seed: int) -> None:
 
 @pytest.mark.slow
 async def test_reads_and_writes_are_linearizable(simulation: Simulation) -> None:
-    """No call on a counter may return less than one that had ended before it began."""
+    """A call must not return a lower count than any call that completed before it started."""
     cluster = await simulation.start(Bank)
     client, seen, results = cluster.client(), [0], []
 
@@ -226,7 +226,7 @@ async def test_replica_that_was_away_gets_a_snapshot(
     cluster.partition(away)
     for _ in range(100):
         await asyncio.gather(*(cluster[leader].apply(Bank.increment) for _ in range(3)))
-    await cluster.restart(leader)  # or the entries that the cut has stalled would still arrive
+    await cluster.restart(leader)  # otherwise the entries stalled by the partition would arrive
     await cluster.heal()
     while await anext(counts) < 300:
         pass
@@ -424,7 +424,7 @@ def test_leases_outlast_one_wrong_clock_and_the_time_can_be_set_back(simulation:
         time_now, notes, _ = await bank.apply(Bank.notes_now)
         assert (round(time_now - begin), notes) == (3, [])
 
-        # The next renewal gives a lease its right length.
+        # The next renewal corrects the lease duration.
         assert await bank.apply(Bank.acquire_lock, "lock", "bob", 10) == 2
         await asyncio.sleep(11)
         assert await bank.apply(Bank.acquire_lock, "lock", "eve", 10) == 3

@@ -1,4 +1,4 @@
-"""A replica that can't trust its log replaces itself, and destroys no only copy. Time is virtual."""
+"""A replica with an untrustworthy log rejoins under a new id, and never destroys the only copy of a write."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.replica.bank import until
 
 pytestmark = pytest.mark.raftkv_seeds(1)
 
-#: Virtual seconds that are enough for a repair.
+#: Virtual seconds that are enough for a rejoin.
 REJOIN_SECONDS = 5
 
 
@@ -111,7 +111,7 @@ async def count_at(replica: Replica[Counter]) -> int:
 
 
 async def refusal_at_start(cluster: Cluster, number: int) -> str:
-    """Start a replica, and return why it stops at once. Empty if it runs."""
+    """Start a replica, and return its startup error, or "" if it starts."""
     try:
         await cluster.restart(number)
     except Stopped as refusal:
@@ -236,7 +236,7 @@ async def test_rejoins_amid_crashes_and_cuts_lose_no_write(simulation: Simulatio
 
 
 async def test_files_are_untouched_until_the_admission_is_committed(simulation: Simulation) -> None:
-    """The leader still leads for a moment, and can append the admission. It can't commit it."""
+    """The leader briefly stays in office, so it can append the admission but not commit it."""
     cluster, (leader, victim, other) = await started(simulation, election_timeout_ms=2000)
     await corrupt_log(cluster, victim)
     files = files_of(cluster, victim)
@@ -321,7 +321,7 @@ async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation)
 
 
 async def lose_a_write(simulation: Simulation) -> tuple[Cluster, int]:
-    """Return a cluster that has lost a write, and the damaged replica that has it and is down.
+    """Return a cluster that has lost a write, and the corrupt replica that has it and is down.
 
     The leader's partner returns on an old copy, and elects the third replica, which was away.
     """
@@ -337,7 +337,7 @@ async def lose_a_write(simulation: Simulation) -> tuple[Cluster, int]:
     await put_back()
     await cluster.restart(away)
     assert await count_at(cluster[away]) == 1
-    vars(cluster)["_on_end"] = lambda *_: None  # the damaged replica is expected to stop
+    vars(cluster)["_on_end"] = lambda *_: None  # the corrupt replica is expected to stop
     return cluster, leader
 
 

@@ -1,4 +1,4 @@
-"""A replica with a damaged state heals, and harms no other. Time is virtual, and the files are real."""
+"""A replica with corrupt state resyncs without affecting its peers. Uses virtual time and real files."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_suspected", [False, True])
 async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_suspected: bool) -> None:
-    """All blocks are in the cache. After a rejected copy the check begins at once."""
+    """All blocks are in the cache. After a rejected copy the check begins immediately."""
     cluster, (_, victim, _) = await filled(simulation)
     await cluster[victim].read(Book.checked_count)
     flip_bit(largest_table(state_of(cluster[victim])))
@@ -184,7 +184,7 @@ async def test_damage_does_not_travel_in_a_snapshot(simulation: Simulation) -> N
 
 
 async def test_resync_keeps_the_entries_after_the_snapshot(simulation: Simulation) -> None:
-    """The damaged replica makes the majority for a write after its snapshot. Then the leader fails."""
+    """The corrupt replica completes the quorum for a write after its snapshot. Then the leader fails."""
     cluster, (leader, victim, other) = await filled(simulation)
     await cluster[leader].apply(Book.add)
     await lose_state(cluster, victim)
@@ -208,7 +208,7 @@ async def test_resync_keeps_the_entries_after_the_snapshot(simulation: Simulatio
 async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
     simulation: Simulation,
 ) -> None:
-    """It must know that the fourth member was removed, although its log no longer says so."""
+    """The replica must account for the fourth member's removal, which is no longer in its log."""
     cluster, (leader, victim, other, removed) = await filled(simulation, 4)
     await cluster.crash(removed)
     await cluster[leader].remove(removed)
@@ -225,7 +225,7 @@ async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
 
 @pytest.mark.slow
 async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(simulation: Simulation) -> None:
-    """A loss of power sets the first leader's commit index back, to an entry that the victim has dropped."""
+    """A power loss rolls the first leader's commit index back to an entry that the victim has compacted."""
     cluster, (leader, victim, away) = await filled(simulation)
     await cluster.crash(away)
     for _ in range(30):
@@ -265,7 +265,7 @@ async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation:
 
 
 async def test_a_dropped_state_is_deleted_and_its_log_does_not_grow(simulation: Simulation) -> None:
-    """New entries would use up the room for the snapshot, and could get the replica elected."""
+    """New entries would use up the space for the snapshot, and could get the replica elected."""
     cluster, (leader, victim, _) = await filled(simulation)
     last_index = cluster[victim]._engine.group.core.last_index
     cluster[victim]._engine.disks.kv_store.recorder.mark(DROPPED_TEXT)

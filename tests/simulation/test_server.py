@@ -1,4 +1,4 @@
-"""Random clients and random faults: whatever happens, the guarantees hold.
+"""Checks the server's guarantees with random clients and random faults.
 
 A failing seed runs alone with `pytest "tests/simulation/test_server.py::test_promises_hold[SEED]"`.
 """
@@ -54,7 +54,7 @@ class ScenarioClient:
         self.number = next(scenario.events)
         self.client: Client = node.connect_standalone() if is_standalone else node.connect()
         self._decoder = Decoder()
-        #: Requests without a reply yet. None stands for other commands than APPEND and GET.
+        #: Requests without a reply yet. None stands for commands other than APPEND and GET.
         self.waiting: list[Operation | None] = []
         self._has_left = False
         #: Its APPENDs, in order.
@@ -82,7 +82,7 @@ class ScenarioClient:
     def look(self) -> None:
         """Record the replies that have arrived."""
         for reply in self._decoder.feed(self.client.take()):
-            assert self.waiting, f"a reply that nobody asked for: {reply}"
+            assert self.waiting, f"unsolicited reply: {reply}"
             operation = self.waiting.pop(0)
             if self.is_standalone:
                 assert error_prefix(reply) not in ("CLUSTERDOWN", "TRYAGAIN", "UNKNOWN"), reply
@@ -159,7 +159,7 @@ class Scenario:
         return [*[(request_bytes(each), None) for each in before], (request_bytes(last), operation)]
 
     def leave(self) -> None:
-        """Close a client's connection, at once or after QUIT."""
+        """Close a client's connection, abruptly or after QUIT."""
         client = self._any_client()
         if client is not None and self.random.random() < 0.5:
             client.leave()
@@ -185,7 +185,7 @@ class Scenario:
             self.cluster.isolate(leader.node_id)
 
     def lose(self) -> None:
-        """Lose and reorder messages that are on their way."""
+        """Lose and reorder messages that are in flight."""
         kept = [each for each in self.cluster.network if self.random.random() < 0.7]
         self.random.shuffle(kept)
         self.cluster.network.clear()
@@ -268,7 +268,7 @@ class Scenario:
             client.look()
 
     def end(self) -> None:
-        """Repair everything, and let all deadlines pass."""
+        """End all faults, and let all deadlines pass."""
         self.cluster.heal()
         for client in self.clients:
             client.client.socket.read_all()
@@ -282,7 +282,7 @@ class Scenario:
 
 
 class ColdScenario(Scenario):
-    """A run in which rows leave the caches all the time, and their loads end at any moment."""
+    """A run in which rows are constantly evicted from the caches, and loads complete at random times."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, log_cache_bytes_max=0)  # so a node that lags needs a snapshot

@@ -19,7 +19,7 @@ def main() -> int:
     parser.add_argument(
         "--seeds", type=int, help="the number of seeds; default: 1, or no limit with --seconds"
     )
-    parser.add_argument("--seconds", type=float, help="begin no seed after this much real time")
+    parser.add_argument("--seconds", type=float, help="stop starting seeds after this much real time")
     parser.add_argument("--episodes", type=int, default=EPISODES_COUNT, help="the length of each run")
     parser.add_argument("--mutant", default="", metavar="AREA.NAME", help="run with a bug from tests/mutants")
     options = parser.parse_args()

@@ -24,7 +24,7 @@ from tests.simulation.nodes.kernel import Killed, Thread, current
 
 Operation = Literal["read", "write", "sync"]
 OPERATIONS: Final[tuple[Operation, ...]] = ("read", "write", "sync")
-#: The range of the duration of an fsync on a healthy disk.
+#: The fsync latency range of a healthy disk.
 _SYNC_SECONDS: Final = (0.0003, 0.003)
 
 
@@ -50,7 +50,7 @@ class Disk:
         self.blocked: dict[Thread, float] = {}
 
     def slow(self, seconds: float, *operations: Operation) -> None:
-        """Let each operation take about this long."""
+        """Make each operation take about this long."""
         self._delays.update(dict.fromkeys(operations or OPERATIONS, seconds))
 
     def hang(self, *operations: Operation) -> None:
@@ -71,7 +71,7 @@ class Disk:
         self._quota_bytes = self.used_bytes() + size_bytes
 
     def used_bytes(self, directory: str = "") -> int:
-        """Return the size of the files below a folder of the volume. Hard links count once."""
+        """Return the size of the files below a directory of the volume. Hard links count once."""
         files = [
             os.lstat(f"{path}/{name}") for path, _, names in os.walk(self.path / directory) for name in names
         ]
@@ -93,7 +93,7 @@ class Disk:
             thread.wake()
 
     def lose_power(self) -> None:
-        """Drop the unsynced end of the Raft log, or a part of it. No process may be using the disk."""
+        """Drop the unsynced tail of the Raft log, or a part of it. No process may be using the disk."""
         for wal in sorted(self.path.rglob("*.log")):
             status = wal.lstat()
             synced = self.synced_sizes.pop(status.st_ino, status.st_size)
@@ -211,7 +211,7 @@ class Database:
         self._real.write(batch, options)
 
     def flush_wal(self, _sync: bool) -> None:
-        """Make the writes durable that came before the call, but not those during it."""
+        """Make earlier writes durable, but not those issued during the call."""
         wal = self._wal
         status = os.stat(wal) if os.path.exists(wal) else None
         _perform(self._path, "sync")

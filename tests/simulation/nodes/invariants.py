@@ -1,4 +1,4 @@
-"""Checks Raft's safety properties after each turn of a node's event loop."""
+"""Checks Raft's safety properties after each iteration of a node's event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Invariants:
     """Watches the nodes of one Raft group. Nodes of another cluster are ignored."""
 
     def __init__(self, cluster_id: bytes) -> None:
-        #: Machines whose rows must not be read, because the check would meet injected corruption.
+        #: Machines whose rows must not be read, because the check would hit injected corruption.
         self.corrupted: set[Machine] = set()
         self._cluster_id = cluster_id
         self._leaders: dict[int, Machine] = {}

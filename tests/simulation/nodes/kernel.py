@@ -1,7 +1,7 @@
 """Runs simulated processes and their threads on virtual time, in one real thread.
 
-Each simulated thread is a greenlet. It runs until it blocks, and computing takes no virtual time. So the
-order of all events depends only on the seed, and a thread can wait or be killed in the middle of a function.
+Each simulated thread is a greenlet that runs until it blocks, and computation takes no virtual time. The
+event order therefore depends only on the seed, and a thread can wait or be killed in mid-function.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.simulation.nodes.disk import Disk
     from tests.simulation.nodes.network import Network
 
-#: The duration of one turn of an event loop. Without it, a task that never waits would stop the time.
+#: The duration of one event loop iteration. Without it, a task that never waits would freeze virtual time.
 _ITERATION_SECONDS: Final = 50e-6
 #: A simulation begins at 2030-01-01 00:00 UTC.
 _EPOCH_SECONDS: Final = 1_893_456_000
@@ -74,7 +74,7 @@ class HostClock(Clock):
     """The clocks of one machine."""
 
     def __init__(self, kernel: Kernel) -> None:
-        #: The error of the time of day. A test may change it at any time.
+        #: The wall-clock offset. A test may change it at any time.
         self.error_seconds = 0.0
         self._kernel = kernel
         self._boot_seconds = kernel.random.uniform(100, 10_000)
@@ -103,7 +103,7 @@ class HostClock(Clock):
 
 
 class Host:
-    """What the processes of one machine share."""
+    """The resources shared by the processes of one machine."""
 
     def __init__(self, kernel: Kernel, network: Network, name: str) -> None:
         self.kernel = kernel
@@ -131,7 +131,7 @@ class Process:
         self.stdout = io.StringIO()
         self.stderr = io.StringIO()
         self.is_alive = True
-        #: None until the process has ended. Negative after a signal.
+        #: None until the process exits. Negative after a signal.
         self.returncode: int | None = None
         self.signal_handlers: dict[int, Any] = {signal.SIGINT: signal.default_int_handler}
         #: Open files, databases and sockets, each with the function that releases it when the process dies.
@@ -151,7 +151,7 @@ class Process:
         return round((self.kernel.now - self._paused_seconds - self.main_thread.disk_seconds) * 1e9)
 
     def pause(self) -> None:
-        """Run no thread until `resume`. Calls may be nested."""
+        """Suspend all threads until `resume`. Calls may be nested."""
         if not self.pauses_count:
             self._paused_at = self.kernel.now
         self.pauses_count += 1
@@ -173,7 +173,7 @@ class Process:
             self.kill(-number)
 
     def exit(self, returncode: int) -> NoReturn:
-        """End the process at once, from one of its own threads."""
+        """Terminate the process immediately, from one of its own threads."""
         if self.is_alive:
             self.pause()
             self.kernel.call_later(0, self.kill, returncode)
@@ -181,7 +181,7 @@ class Process:
         raise Killed
 
     def kill(self, returncode: int = -signal.SIGKILL) -> None:
-        """End the process at once, from outside.
+        """Terminate the process immediately, from outside.
 
         Its threads and tasks are unwound here, because the garbage collector would otherwise run their
         `finally` blocks at a random time. They have no effect: system calls of a dead process raise Killed.
@@ -214,7 +214,7 @@ class Thread(greenlet):
     def __init__(self, process: Process, target: Callable[[], object]) -> None:
         super().__init__()
         self.process = process
-        #: True if it would run, but its process is paused.
+        #: True if the thread is runnable, but its process is paused.
         self.is_due = False
         #: The total time that it has waited for the disk.
         self.disk_seconds = 0.0

@@ -33,7 +33,7 @@ log = logging.getLogger("raftkv.simulation")
 
 CLUSTER_PORT: Final = 7001
 STANDALONE_PORT: Final = 6379
-#: The time until the supervisor starts a node that has failed, and the time that an `exec` takes.
+#: The supervisor's restart delay after a failure, and the duration of an `exec`.
 _RESTART_SECONDS: Final = 1.0
 _EXEC_SECONDS: Final = 0.3
 #: Stands for the exit code of a process that replaces itself with `exec`.
@@ -45,7 +45,7 @@ _WATCHDOG_SECONDS: Final = 0.025
 
 
 class Machine(Host):
-    """Its name is also its host name. `disk` and `clock` have further faults."""
+    """A simulated machine, whose name is also its host name. See `disk` and `clock` for more faults."""
 
     disk: Disk
 
@@ -63,7 +63,7 @@ class Machine(Host):
         self.node: RunningNode | None = None
         #: False from a stop or a crash until `start`.
         self.should_run = False
-        #: Called after each turn of the node's event loop.
+        #: Called after each iteration of the node's event loop.
         self.on_iteration: Callable[[Machine], None] = lambda _machine: None
         self._world = world
         self._paused: Process | None = None
@@ -80,7 +80,7 @@ class Machine(Host):
 
     @property
     def server(self) -> Server | None:
-        """None unless the node accepts clients. Only read it, because it belongs to another process."""
+        """The server, or None unless it accepts clients. Read-only, because another process owns it."""
         return self.node and self.node.server
 
     @property
@@ -98,7 +98,7 @@ class Machine(Host):
 
     @property
     def membership(self) -> Membership:
-        """The newest membership in the node's log. It is empty unless the node accepts clients."""
+        """The latest membership in the node's log. It is empty unless the node accepts clients."""
         return self.engine.group.core.membership if self.server else Membership(())
 
     @property
@@ -121,7 +121,7 @@ class Machine(Host):
     # -- the operator -----------------------------------------------------------------------
 
     def start(self, **settings: Any) -> None:
-        """Update `self.settings`, and start the node unless it runs. Does not wait for it."""
+        """Update `self.settings`, and start the node unless it is running. Does not wait for it."""
         self.settings.update(settings)
         self.should_run = True
         if self.process is None:
@@ -146,7 +146,7 @@ class Machine(Host):
         await self._world.until(lambda: self.process is None, f"{self} has stopped")
 
     def mount(self, disk: Disk) -> Disk:
-        """Let `data_dir` lead to another volume, even while the node runs. Return the former volume."""
+        """Mount another volume at `data_dir`, even while the node is running. Return the previous volume."""
         former = self.disk
         self.disk = disk
         self.data_dir.parent.unlink(missing_ok=True)
@@ -202,7 +202,7 @@ class Machine(Host):
             self.process.pause()
 
     def starve(self) -> None:
-        """Give the node about 2 % of a CPU until `resume`. Its watchdog tells the peers that it is busy."""
+        """Give the node about 2 % of a CPU until `resume`. Its watchdog sends `Busy` to the peers."""
         self._starver = self._starver or Process(self, lambda: asyncio.run(self._starve()))
 
     def resume(self) -> None:

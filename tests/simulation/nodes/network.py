@@ -45,7 +45,7 @@ class Network:
         self._sockets: dict[_Socket, None] = {}
 
     def cut(self, senders: Iterable[Host], receivers: Iterable[Host], *, is_one_way: bool = False) -> None:
-        """Stall data and new connections between two sets of hosts until `heal`. Neither side is told."""
+        """Stall data and new connections between two sets of hosts until `heal`. Neither is notified."""
         for sender, receiver in itertools.product(senders, receivers):
             if sender is not receiver:
                 self._cuts.add((sender, receiver))

@@ -1,8 +1,8 @@
-"""Plays the random faults of one seed against a cluster with clients, and checks the cluster's promises.
+"""Runs one seed's random faults against a cluster with clients, and checks the cluster's guarantees.
 
-A run is a series of episodes. Most bring one node, a majority or all nodes into a phase, such as starting or
-catching up, inject transient faults there, and end them. The run then only switches on the machines that it
-has switched off: the cluster must recover by itself. Data is destroyed only on a minority, except at the end.
+A run is a series of episodes. Most bring one node, a majority or all nodes into a phase such as startup or
+catch-up, and inject transient faults there. Afterward, the run only restarts the machines that it stopped, so
+the cluster must recover automatically. Data is destroyed only on a minority, except at the end.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ async def _play(world: World, episodes_count: int) -> int:
 
 
 async def _move_slot(world: World, groups: list[list[Machine]], stop: asyncio.Event) -> None:
-    """Move the clients' slot between the shards. After `stop`, one more move must succeed."""
+    """Migrate the clients' slot between shards. After `stop`, one more migration must succeed."""
     if len(groups) == 1:
         return
 
@@ -127,7 +127,7 @@ class FaultInjector:
         self._group = group
         self._minority_count = len(group) // 2
         self._invariants = Invariants(group[0].identity.cluster_id)
-        #: The tables that were corrupted. A node may not notice that for long.
+        #: The corrupted tables. A node may take a long time to detect the corruption.
         self._corrupted: list[tuple[Machine, Path]] = []
         for machine in group:
             machine.on_iteration = self._invariants.check
@@ -148,7 +148,7 @@ class FaultInjector:
 
     async def recover(self) -> None:
         await self._world.until_healthy(self._group, seconds=_RECOVERY_SECONDS)
-        for machine in self._group:  # a run has more faults than a node repairs in a day
+        for machine in self._group:  # a run exceeds the daily rejoin limit
             (machine.data_dir / REJOINS).unlink(missing_ok=True)
 
     # -- episodes ---------------------------------------------------------------------------
@@ -186,7 +186,7 @@ class FaultInjector:
         await self._transient_faults(victims)
 
     async def _shared_slowdown(self) -> None:
-        """No node is better than the leader, so the leader must stay, and no clock may be blamed."""
+        """Slow down all nodes equally, which must cause neither a leadership transfer nor a clock warning."""
         world = self._world
         await self.recover()
         if self._with_corruption():
@@ -219,7 +219,7 @@ class FaultInjector:
         victims = await self._choose_expendable()
         for machine in victims:
             pattern = random.choice(_FILES)
-            # After a crash, losing the newest entries of the log can't be told from a torn write.
+            # After a crash, losing the log tail is indistinguishable from a torn write.
             if pattern != _STATE_TABLES or random.random() < 0.5:
                 await machine.stop()
             if files := sorted(filter(Path.is_file, machine.data_dir.glob(pattern))):
@@ -381,7 +381,7 @@ class FaultInjector:
                 case ["connection", _]:
                     world.network.reset(machine)
                 case ["clock", _]:
-                    # The log's time never goes back, so a majority that is far ahead needs an operator.
+                    # Cluster time never goes back, so a majority that is far ahead needs an operator.
                     is_ahead_safe = len(victims) == 1 and not any(e.clock.error_seconds for e in self._group)
                     machine.clock.error_seconds = random.choice((-3600, -5, 3600 if is_ahead_safe else 0.3))
                 case ["slow", operation]:
@@ -411,7 +411,7 @@ class FaultInjector:
         return machines[: self._random.choice((1, self._minority_count + 1, len(machines)))]
 
     async def _choose_expendable(self) -> list[Machine]:
-        """Wait for recovery, and return nodes without whose data a majority still has its own."""
+        """Wait for recovery, and return nodes that can lose their data while a quorum stays intact."""
         await self.recover()
         return self._with_corruption() or self._choose_victims()[: self._minority_count]
 

@@ -35,7 +35,7 @@ async def until_listed(world: World, node: Machine, column: str, values: list[An
 
 
 async def until_keys_are_reported(world: World, node: Machine, number: int) -> None:
-    """Wait until a node knows that a shard has keys. Until then, its slots would move in one batch."""
+    """Wait until a node sees that a shard has keys. Until then, the slots would migrate in one batch."""
 
     async def knows() -> bool:
         view = json.loads(await node.call("RAFT", "SHARDS"))
@@ -45,7 +45,7 @@ async def until_keys_are_reported(world: World, node: Machine, number: int) -> N
 
 
 def is_sending(node: Machine) -> bool:
-    """True if slots are leaving this node's shard."""
+    """True if slots are migrating out of this node's shard."""
     return bool(node.server and node.server.shards.stored.table.outgoing)
 
 

@@ -31,7 +31,7 @@ async def until_status_says(world: World, node: Machine, text: str, *options: st
         if text in result.stdout + result.stderr:
             return
         await asyncio.sleep(1)
-    raise AssertionError(f"the status lacks {text!r}: {result}")
+    raise AssertionError(f"the status does not contain {text!r}: {result}")
 
 
 async def until_logged(world: World, node: Machine, text: str) -> None:

@@ -1,6 +1,6 @@
-"""Who may enter a cluster: wiped nodes, clones, old volumes, misleading names, and lists that differ.
+"""Admission control: wiped nodes, clones, old volumes, stale DNS names and mismatched member lists.
 
-Each scenario ends with one cluster that has all acknowledged writes, or with a wait that names its remedy.
+Each scenario ends with one cluster that has all acknowledged writes, or with nodes that wait and log the fix.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ async def test_a_replacement_is_interrupted(world: World, step: str, fault: str)
 
 @scenario
 async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None:
-    """With its old vote, it would elect the node that lacks the write."""
+    """Under its old id, the wiped node would elect the node that is missing the write."""
     leader, wiped, behind = group = await bootstrap(world)
     behind.crash()
     await world.write(leader)
@@ -121,7 +121,7 @@ async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None
 
 @scenario
 async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None:
-    """It has none of the votes and entries of the id that its original has got since."""
+    """The copy has none of the votes and entries of the id that the original was assigned later."""
     _, victim, _ = group = await bootstrap(world)
     start_empty(victim)
     await world.until(lambda: victim.identity and victim.identity.seen_cluster_id)
@@ -160,7 +160,7 @@ async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None
 
 @scenario
 async def test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster(world: World) -> None:
-    """One of them was dialed by a member, and remembers that."""
+    """One of the wiped nodes has recorded that a member dialed it."""
     group = await bootstrap(world, "abcde")
     wiped = [world[name] for name in "abc"]
     for machine in wiped:
@@ -179,7 +179,7 @@ async def test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster(wor
 @pytest.mark.parametrize("replaced_count", [1, 3])
 @scenario
 async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_count: int) -> None:
-    """With 3, each node has run without its volume, so the old one knows no id of the cluster."""
+    """With 3, every node has run without its volume, so the old volume has no current member id."""
     node, *_ = group = await bootstrap(world)
     volume = node.disk
     for machine in group[:replaced_count]:
@@ -249,7 +249,7 @@ async def test_without_auto_rejoin_an_old_copy_exits_and_never_votes_again(world
 
 @scenario
 async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world: World) -> None:
-    """It was down at its removal."""
+    """The node was down when it was removed."""
     leader, unaware, other = await bootstrap(world)
     unaware.crash()
     (d,) = world.start("d", "abc")
@@ -324,7 +324,7 @@ async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None
 
 @scenario
 async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> None:
-    """The clones have all been replaced, so nothing shows where the newest node comes from."""
+    """The clones have all been replaced, so nothing reveals the origin of the last node to join."""
     group = await bootstrap(world)
     clones = [world.clone(each, name, members="vwxyz") for each, name in zip(group, "xy", strict=False)]
     for clone in clones:
@@ -412,7 +412,7 @@ async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new
     await check_whole(world, [new], [learner])
 
 
-# -- addresses change, or mislead --
+# -- changed and stale addresses --
 
 
 @scenario
@@ -536,7 +536,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> N
 
 @scenario
 async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
-    """A shorter list removes nobody, and a node that it lacks still replaces itself."""
+    """A shorter list removes no members, and an unlisted member can still rejoin."""
     _, follower, _ = group = await bootstrap(world)
     follower.restart(members="abcd")
     (d,) = world.start("d", "abcd")

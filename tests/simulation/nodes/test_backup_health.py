@@ -1,4 +1,4 @@
-"""A backup that the status calls healthy can be restored, and one archive serves one live cluster."""
+"""A backup reported as healthy can be restored, and one archive serves one live cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _scratch_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 class Agent:
-    """Follows a cluster of one node, from a host of its own. All agents of a world share one archive."""
+    """A backup agent for a single-node cluster, on its own host. All agents in a world share one archive."""
 
     def __init__(self, world: World, node: Machine, *options: str) -> None:
         self.world = world
@@ -47,7 +47,7 @@ class Agent:
         self.process = world.spawn(*words, node=node, on=self.host)
 
     async def write(self, value: str, *, seconds: float = 60) -> None:
-        """Set the key, and wait until the node knows that the write is archived, and knows no failure."""
+        """Set the key, and wait until the node reports the write as archived with no backup failure."""
         assert await self.node.call("SET", "key", value) == b"OK"
         goal = self.node.engine.group.commit_index
 
@@ -278,7 +278,7 @@ async def test_a_drill_does_not_write_to_the_archive_of_a_live_cluster(world: Wo
 
 @scenario
 async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: World) -> None:
-    """The old agent keeps running. When its cluster returns, that is the one that has to wait."""
+    """The old agent keeps running. When its cluster returns, the old agent is the one that must wait."""
     survivor, lost = await world.bootstrap("ab")
     old = Agent(world, survivor)
     await old.write("old")

@@ -206,7 +206,7 @@ async def test_only_the_points_in_a_gap_are_refused(world: World, monkeypatch: p
         await asyncio.sleep(3)
     before = await backup.catch_up()
     backup.agent.kill()
-    await backup.play("all nodes crash")  # they forget that they retain their logs for the agent
+    await backup.play("all nodes crash")  # this releases the log retention for the agent
     await world.write(backup.group[0], 20)
     await world.until_healthy(backup.group)
     await world.compact(backup.group)

@@ -41,7 +41,7 @@ async def test_a_push_and_the_pop_that_it_unblocks_share_one_round_trip(world: W
 @pytest.mark.parametrize("fate", ["lost", "committed"])
 @scenario
 async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(world: World, fate: str) -> None:
-    """The old leader has proposed a push and its pop, and learns their fate only from the new one."""
+    """The old leader has proposed a push and its pop, and gets their outcome only from the new one."""
     old, *others = await world.bootstrap()
     first = await send(old, "BLPOP", "jobs", 0)
     second = await send(old, "BLPOP", "jobs", 0)

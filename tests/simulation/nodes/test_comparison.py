@@ -1,4 +1,4 @@
-"""The background comparison of replicas, and the repairs that it does and does not start."""
+"""The background replica comparison, and when it triggers a resync."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ async def test_the_last_member_loses_its_mark(world: World) -> None:
 
 @scenario
 async def test_the_only_good_copy_survives_faults_in_different_ranges(world: World) -> None:
-    """The leader's wrong row is in a range that has already matched. Restarts forget nothing."""
+    """The leader's wrong row is in a range that has already matched. Results survive restarts."""
     leader, other, good = group = await in_mid_pass(world)
     wrong_ids = {leader.id, other.id}
     corrupt(leader, FIRST_ROW)
@@ -230,7 +230,7 @@ async def test_no_node_is_resynced_if_all_are_corrupt(world: World, is_one_range
 async def test_a_pass_ends_despite_writes_and_frequent_elections(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No leader lasts as long as the digest of one range takes."""
+    """Each leadership term is shorter than the time needed to digest one range."""
     monkeypatch.setattr(digests, "_STEP_ROWS", 1)
     monkeypatch.setattr(digests, "_RANGE_ROWS", 20)
     node, *_ = group = await in_mid_pass(world, 100)

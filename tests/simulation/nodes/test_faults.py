@@ -14,12 +14,12 @@ from tests.support.wire import error_prefix
 
 pytestmark = pytest.mark.slow
 
-#: Errors after which nothing was done.
+#: Errors that guarantee that the command had no effect.
 DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 
 
 async def pipeline(world: World, node: Machine, *commands: str) -> list[Any]:
-    """Send commands to the cluster port at once, and return their replies."""
+    """Pipeline commands to the cluster port, and return their replies."""
     wire = await node.connect(CLUSTER_PORT)
     wire.send(tuple(command.split()) for command in commands)
     replies = [await wire.receive(world.now + 30) for _ in commands]
@@ -81,7 +81,7 @@ async def test_a_restart_of_all_nodes_loses_no_write_and_revives_no_key(world: W
 
 @scenario
 async def test_without_a_quorum_requests_get_errors(world: World) -> None:
-    """-UNKNOWN for proposed writes, otherwise errors that exclude an effect."""
+    """Proposed writes get -UNKNOWN. Other requests get errors that guarantee no effect."""
     leader, *others = group = await world.bootstrap(standalone_port=0, request_timeout_ms=2500)
     await world.write(leader)
     for node in others:
@@ -149,7 +149,7 @@ async def test_a_cluster_that_crashes_during_its_bootstrap_completes_it_later(
 
 @scenario
 async def test_followers_with_a_lower_size_limit_accept_a_large_write(world: World) -> None:
-    """Nodes adopt a higher `command_bytes_max` one by one. A refused entry would block all later writes."""
+    """Nodes adopt a higher `command_bytes_max` one by one. A rejected entry would block all later writes."""
     _, node, _ = group = await world.bootstrap(debug_sizes="command_bytes_max=1024")
     node.restart(debug_sizes="command_bytes_max=4mb")
     await world.until_healthy(group)

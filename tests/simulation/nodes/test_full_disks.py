@@ -1,4 +1,4 @@
-"""Nodes on small disks refuse writes in time, stay up, and recover once data is deleted.
+"""Nodes on small disks reject writes in time, stay up, and recover once data is deleted.
 
 `tests/robustness/chaos/full_disks.py` has the cases that depend on a real file system.
 """
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 MB: Final = 1 << 20
 VALUE_BYTES: Final = MB // 4
-#: An idle node's disk is short below 8 MB, full below 4 MB, and takes no entries below 2 MB.
+#: An idle node is low on disk space below 8 MB, full below 4 MB, and accepts no entries below 2 MB.
 SETTINGS: Final = {"disk_free_min": "8mb", "flush_commands_max": 4}
 
 
@@ -41,7 +41,7 @@ async def leave_free(machines: list[Machine], size_mb: int) -> None:
 
 
 async def put(world: World, machine: Machine, key: int, size_bytes: int = VALUE_BYTES) -> bool:
-    """Set a key to an incompressible value. Return False if that is refused for lack of space."""
+    """Set a key to an incompressible value. Return False if that is rejected for lack of space."""
     reply = await machine.call("SET", key, world.random.randbytes(size_bytes))
     assert reply == b"OK" or error_prefix(reply) == "MISCONF", reply
     return reply == b"OK"
@@ -76,7 +76,7 @@ async def test_deleting_data_ends_the_refusals(world: World, command: str, first
         count += 1
         while await put(world, leader, count):
             count += 1
-        await asyncio.sleep(4)  # dropping the logs may make room for more
+        await asyncio.sleep(4)  # dropping the logs may free more space
     assert (await world.cli("status", node=leader, code=None)).stdout.count("disk low") >= 2
     for machine in group:
         assert not await put(world, machine, count)
@@ -187,7 +187,7 @@ async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, 
         assert b"\nraftkv_state_corrupt 0\n" in page
         assert b'\nraftkv_member_corrupt{member="%d"} 0\n' % follower.id in page
     await world.event("snapshot_installed", on=follower)
-    follower.disk.heal()  # it has no room for a compaction, so two nodes would refuse writes
+    follower.disk.heal()  # it has no space for a compaction, so two nodes would reject writes
     await check_recovery(world, group, count)
 
 

@@ -72,7 +72,7 @@ async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World
 async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
     world: World, is_shared: bool
 ) -> None:
-    """Most fsyncs are fast, but most of the time goes to the others, and every commit waits for them."""
+    """Most fsyncs are fast, but the slow ones dominate the total time, and every commit waits for them."""
     leader, follower, _ = group = await world.bootstrap(flush_commands_max=100_000)
     for seconds in [0.001, 0.001, 1.2] * 9:
         for machine in group if is_shared else [leader]:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 @scenario
 async def test_members_are_added_replaced_and_removed_from_the_command_line(world: World) -> None:
-    """Any member can be asked. Repeating a completed change has no effect."""
+    """Any member accepts the commands. Repeating a completed change has no effect."""
 
     async def member(node: Machine, *words: object) -> Any:
         return json.loads((await world.cli("member", *words, "--json", node=node)).stdout)
@@ -59,7 +59,7 @@ async def test_meet_and_forget_change_the_members(world: World) -> None:
 
 @scenario
 async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(world: World) -> None:
-    """Of the two removed nodes, one leads, and the other is down and does not learn of its removal."""
+    """One removed node is the leader. The other is down, so it is not notified of its removal."""
 
     async def member_set(nodes: list[Machine], *options: str, code: int = 0) -> str:
         addresses = sorted(each.address for each in nodes)
@@ -96,7 +96,7 @@ async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(w
 
 @scenario
 async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
-    """Thesis §4. The learner keeps its id after a restart, and the voter learns of its removal."""
+    """Thesis §4. The learner keeps its id after a restart, and the voter detects its removal."""
     leader, other, lost = await world.bootstrap()
     lost_id = lost.id
     lost.crash()
@@ -115,7 +115,7 @@ async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
 
 @scenario
 async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -> None:
-    """One is down at its removal. It learns of that from the only remaining member."""
+    """One node is down during its removal, and is later notified by the only remaining member."""
     leader, unaware, aware = group = await world.bootstrap()
     await world.write(leader)
     unaware.crash()
@@ -207,7 +207,7 @@ async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World
 
 @scenario
 async def test_clients_and_the_status_learn_the_zones_of_all_nodes(world: World) -> None:
-    """They appear in the same places as in Valkey 9.1."""
+    """Zones appear in the same places as in Valkey 9.1."""
     zones = {"a": "east", "b": "west", "c": "east"}
     for name, zone in zones.items():
         world.start(name, zones, availability_zone=zone, standalone_port=0)

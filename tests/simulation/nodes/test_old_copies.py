@@ -37,7 +37,7 @@ async def test_a_node_on_an_old_copy_stays_out_until_it_may_rejoin(world: World)
     assert world.logged("state_lost", on=old)
     assert "or set auto_rejoin" in advice_on(old.failures[-1], config)
 
-    # A new leader knows nothing of the loss.
+    # A new leader has no record of the loss.
     leader.restart(auto_rejoin=True)
     other.restart(auto_rejoin=True)
     assert "is an old copy" in await failure_at_start(world, old)

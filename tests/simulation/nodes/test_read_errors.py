@@ -1,4 +1,4 @@
-"""A node resumes after transient read errors, and is repaired after lasting ones. No supervisor helps."""
+"""Without a supervisor, a node resumes after transient read errors and recovers from persistent ones."""
 
 from __future__ import annotations
 
@@ -244,7 +244,7 @@ async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
 
 @scenario
 async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: World) -> None:
-    """With outdated members it would count the wrong quorum."""
+    """With a stale membership, the node would compute the wrong quorum."""
     leader, victim, other = await bootstrapped(world)
     victim.kill()
     (added,) = world.start("d", "abc")
@@ -289,7 +289,7 @@ async def test_a_verification_that_can_not_run_does_not_report_corruption(world:
 
 @scenario
 async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World) -> None:
-    """The leader fails a read while it hands over. One follower is already retrying its files."""
+    """A read fails during the leadership transfer. One follower is already retrying its files."""
     leader, retrying, other = group = await bootstrapped(world)
     retrying.disk.fail("read")
     await read_state(retrying)
@@ -313,7 +313,7 @@ async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World
 
 @scenario
 async def test_a_node_that_waits_to_join_survives_read_errors(world: World) -> None:
-    """It is admitted while they last."""
+    """The node is admitted while reads are still failing."""
     leader, victim, other = group = await bootstrapped(world)
     ids = {leader.id, other.id, 4}
     other.kill()

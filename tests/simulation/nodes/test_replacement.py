@@ -1,4 +1,4 @@
-"""Nodes with a corrupt state, a corrupt log or the wrong directory, and the loss of a majority."""
+"""Nodes with a corrupt state, a corrupt log or the wrong directory, and quorum loss."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World)
 
 @scenario
 async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(world: World) -> None:
-    """It has a copy of its users, which may be outdated."""
+    """The node keeps a copy of its users, which may be stale."""
     leader, node, _ = group = await world.bootstrap(standalone_port=0)
     await fill(world, group, value_bytes=100)
     assert await leader.call("ACL", "SETUSER", "default", "resetpass", ">secret") == b"OK"
@@ -217,7 +217,7 @@ async def test_the_directory_of_another_node_id_is_refused(world: World) -> None
 
 @scenario
 async def test_the_survivor_of_a_lost_majority_continues_alone(world: World) -> None:
-    """It has its data and accepts writes and new nodes. It rejects a lost node that returns."""
+    """The survivor keeps its data, accepts writes and new nodes, and rejects a lost node that returns."""
     lost, survivor, _ = group = await world.bootstrap()
     await world.write(lost, 3)
     await world.check_equal(group)

@@ -1,4 +1,4 @@
-"""A follower that was down catches up from the log, which the other nodes retain while they have room."""
+"""A follower that was down catches up from the log, which the other nodes retain while they have space."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_disks_that_fill_up_at_once_free_the_log_and_reject_no_write(world
 
 @scenario
 async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) -> None:
-    """The leader finds it when the follower returns. The other node's copy serves instead."""
+    """The leader detects the corruption when the follower returns. The other node's log is used instead."""
     leader, _, absent = group = await bootstrap_with_absent_follower(world)
     database = leader.engine.disks.log_store.database
     outside(database.flush)
@@ -101,7 +101,7 @@ async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) 
 async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The times are scaled down: verifying takes longer than a hold, and than the timeout for little data."""
+    """Times are scaled down so that verification outlasts both a log hold and the base timeout."""
     monkeypatch.setattr(log_holds, "HOLD_SECONDS", 1)
     monkeypatch.setattr(archiver, "_RENEWAL_SECONDS", 0.2)
     monkeypatch.setattr(source, "_BEGIN_SECONDS_MAX", 1)

@@ -143,7 +143,7 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
     await repair()
     assert await values_at(world, first) == expected
 
-    # An empty shard lacks the users, so it takes a repair from another host only with a password.
+    # An empty shard has no users, so it accepts a remote repair only with a password.
     second.wipe()
     await start(world, second, requirepass="temporary")
     await repair("--accept-loss", "--password", "temporary")

@@ -152,7 +152,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
         assert json.loads(await shard(world, follower, "init", "--json"))["is_done"]
         second = await world.bootstrap("def", shard=2, first_shard=leader.address, standalone_port=0)
         await until_listed(world, leader, "state", ["ok", "ok"])
-        # The keys leave the slot of their first name behind, and then that follows them.
+        # The keys migrate away from the slot of their original name, and then that slot follows.
         await shard(world, leader, "move", ",".join(str(slot_of(key.encode())) for key in RENAMED), "--to", 2)
         await shard(world, leader, "move", slot_of(b"old"), "--to", 2)
         moved = counts.copy()

@@ -1,4 +1,4 @@
-"""A graceful shutdown answers every write that it has executed, and no client can hold it up."""
+"""A graceful shutdown replies to every executed write, and no client can block it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.wire import NoAnswer
 
 pytestmark = pytest.mark.slow
 
-#: What each client sends at once. Only an increment has an integer or an array as its reply.
+#: The pipeline that each client sends. Only an increment has an integer or an array as its reply.
 PIPELINES: list[list[tuple[str | bytes | int, ...]]] = [
     [("INCR", "n")],
     [("INCR", "n")] * 20,

@@ -1,4 +1,4 @@
-"""Shows that the simulator's faults have their effect, so that scenarios can't pass in vain."""
+"""Checks that the simulator's faults take effect, so that scenarios cannot pass vacuously."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node returns after the others have dropped the entries that it lacks (Raft §7)."""
+"""A node returns after its peers have compacted the entries that it needs (Raft §7)."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_a_transfer_survives_crashes_of_either_end(world: World) -> None:
 
 @scenario
 async def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(world: World) -> None:
-    """It knows only itself. A cluster client would forget the other nodes, and wait for the snapshot."""
+    """The map would list only this node, so a cluster client would drop the other nodes and stall."""
     *_, wiped = await leave_one_behind(world, rate="256kb")
     wiped.wipe()
     wiped.start()

@@ -44,7 +44,7 @@ class Releases(Mapping[int, str]):
         return len(self._known())
 
     async def install(self, world: World, node: Machine, *, is_newer: bool = True) -> None:
-        """Restart a node with a release, and wait until it serves."""
+        """Restart a node with a release, and wait until it is available."""
         await node.stop()
         if is_newer:
             self.upgraded.add(node)
@@ -122,7 +122,7 @@ async def test_the_cluster_version_rises_with_the_last_upgraded_node(
 async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_joining_nodes(
     world: World, releases: Releases
 ) -> None:
-    """Once the version has risen, the older release can't join."""
+    """Once the version has increased, the older release can't join."""
     away, *others = group = await world.bootstrap()
     await away.stop()
     for node in others:

@@ -1,4 +1,4 @@
-"""The time of day jumps, on the leader or on all nodes."""
+"""Wall-clock jumps on the leader or on all nodes."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ _TIMEOUT_SECONDS: Final = (0.015, 0.1, 120)
 
 
 class Workload:
-    """The clients run from the construction until `finish`."""
+    """Clients that run from construction until `finish`."""
 
     def __init__(self, world: World, groups: list[list[Machine]]) -> None:
         nodes = [_node_of(machine, shard) for shard, group in enumerate(groups) for machine in group]
@@ -68,7 +68,7 @@ class Workload:
 
 
 def _node_of(machine: Machine, shard: int) -> Any:
-    """Return what the clients need of a `NodeProcess`."""
+    """Return a stand-in for `NodeProcess` with the attributes that the clients use."""
     return SimpleNamespace(
         node_id=machine.name,
         shard=shard,

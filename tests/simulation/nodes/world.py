@@ -1,4 +1,4 @@
-"""What a scenario uses: machines, the command line, the nodes' logs, and waiting. All times are virtual."""
+"""The scenario API: machines, the command line, the nodes' logs, and waiting. All times are virtual."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _SETTINGS: Final = {
     "log_tail_bytes": 1024,
     "debug_sizes": "log_cache_bytes_max=1",
 }
-#: The default limit of each wait.
+#: The default timeout of each wait.
 _WAIT_SECONDS: Final = 60
 _SHOWN_LINES_MAX: Final = 60
 
@@ -67,7 +67,7 @@ class World:
         self.path = path
         self.kernel = Kernel(seed)
         self.network = Network(self.kernel)
-        #: For the choices of the test.
+        #: The source of the test's own random choices.
         self.random = Random(seed)
         self.machines: dict[str, Machine] = {}
         #: The host of the test, its clients and its commands.
@@ -163,7 +163,7 @@ class World:
         return Process(on or self.client, command_line, argv)
 
     async def wait(self, process: Process) -> CompletedProcess[str]:
-        """Wait for the end of a command from `spawn`."""
+        """Wait for a command from `spawn` to exit."""
         await self.until(lambda: not process.is_alive, f"{process.argv} has ended", seconds=self.seconds_max)
         output = process.stdout.getvalue(), process.stderr.getvalue()
         return CompletedProcess(process.argv, process.returncode, *output)
@@ -189,7 +189,7 @@ class World:
     async def event(
         self, event: str = "", *, text: str = "", on: Host | None = None, seconds: float = _WAIT_SECONDS
     ) -> LogLine:
-        """Wait for the next such line; see `logged`. It returns at once, so that a fault can be aimed.
+        """Wait for the next matching line (see `logged`), and return immediately so faults can be timed.
 
         Raises TimeoutError.
         """
@@ -241,7 +241,7 @@ class World:
             await asyncio.sleep(0.1 if is_remote else 0.005)
 
     async def leader(self, group: Sequence[Machine]) -> Machine:
-        """Wait until one of these machines serves as the leader, and return the one with the newest term."""
+        """Wait until one of these machines is an active leader, and return the one with the highest term."""
         leaders = await self.until(
             lambda: [each for each in group if each.is_leader and each.engine.group.is_serving],
             f"one of {group} leads",

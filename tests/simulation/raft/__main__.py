@@ -1,7 +1,7 @@
 """Runs many seeds, or repeats one.
 
 python -m tests.simulation.raft --seed 123 --nodes 5 --steps 10000    one seed, with a trace on failure
-python -m tests.simulation.raft --seed 1 --seeds 500                  seeds 1..500, with 3 and 5 nodes in turn
+python -m tests.simulation.raft --seed 1 --seeds 500                  seeds 1..500, alternating 3 and 5 nodes
 python -m tests.simulation.raft --seed 1 --seconds 600                as many seeds as fit into this time
 python -m tests.simulation.raft --seed 1 --seconds 600 --profile churn    1 to 5 nodes, membership changes
 """
@@ -19,7 +19,7 @@ _PROGRESS_SECONDS = 10
 #: Number of trace lines that are kept. A failing seed is run again to get the others.
 _TRACE_LINES_MAX = 2_000
 
-#: Numbers of initial members, used in turn.
+#: Initial cluster sizes, used round-robin.
 _NODE_COUNTS = {"rough": (3, 5), "churn": (3, 1, 2, 5, 4)}
 
 
@@ -38,7 +38,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="number of seeds")
     parser.add_argument("--seconds", type=float, help="start no seed after this time")
     parser.add_argument(
-        "--nodes", type=int, choices=range(1, 6), help="default: 3, or in turn if there are several seeds"
+        "--nodes", type=int, choices=range(1, 6), help="default: 3, or round-robin if there are several seeds"
     )
     parser.add_argument(
         "--profile", choices=sorted(PROFILES), default="rough", help="kinds of faults (default: rough)"

@@ -1,6 +1,6 @@
-"""Virtual clients, each of which sends one request at a time and waits for its reply, up to a time limit.
+"""Virtual clients, each of which sends one request at a time and waits for its reply, up to a timeout.
 
-Clients only know which node they believe to be the leader. They never retry a write.
+Clients track only the presumed leader, and never retry a write.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from tests.simulation.raft.operations import INDEX_READ, LEASE_READ, WRITE, Oper
 from tests.simulation.raft.profile import Profile
 from tests.support.clock import MILLISECOND, DrivenClock
 
-#: A refused client waits before its next request. Otherwise most requests of a run would be refused.
+#: A rejected client waits before its next request. Otherwise most requests of a run would be rejected.
 _REFUSED_NS = 20 * MILLISECOND
 _KINDS = (WRITE, WRITE, LEASE_READ, LEASE_READ, INDEX_READ)
 
 
 class Client:
-    """Sends one request after the other. `submit(node_id, operation)` returns True if the node runs."""
+    """Sends one request at a time. `submit(node_id, operation)` returns True if the node is up."""
 
     def __init__(
         self,

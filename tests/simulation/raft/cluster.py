@@ -96,13 +96,13 @@ class Cluster:
         )
 
     def join(self) -> Node:
-        """Start another node, which is not a member and knows no other node."""
+        """Start a new node with an empty membership."""
         node = self._make_node(len(self.nodes) + 1, ())
         self.nodes.append(node)
         node.start()
         return node
 
-    # -- going on ----------------------------------------------------------------------------------
+    # -- running -----------------------------------------------------------------------------------
 
     def step(self) -> None:
         """Run the next event."""
@@ -138,7 +138,7 @@ class Cluster:
             client.stop()
 
     def submit(self, node_id: int, operation: Operation) -> bool:
-        """Send a request to a node. Return False if it does not run."""
+        """Send a request to a node. Return False if the node is down."""
         node = self.node(node_id)
         if node.process is None:
             return False
@@ -153,7 +153,7 @@ class Cluster:
             self.trace(f"n{message.to} gets {describe(message)}")
         self.node(message.to).receive(message)
 
-    # -- looking -----------------------------------------------------------------------------------
+    # -- inspection --------------------------------------------------------------------------------
 
     def node(self, node_id: int) -> Node:
         return self.nodes[node_id - 1]
@@ -163,7 +163,7 @@ class Cluster:
         return [node for node in self.nodes if not node.is_retired]
 
     def voter_ids(self) -> list[int]:
-        """Return the voters in the newest committed membership, which clients would use."""
+        """Return the voters in the latest committed membership, which clients would use."""
         return sorted(self.ledger.membership.voter_ids)
 
     def leader(self) -> Node | None:
@@ -175,7 +175,7 @@ class Cluster:
         if self._is_traced:
             self.trace_lines.append(f"{self.timeline.ns / MILLISECOND:12.6f} {text}")
 
-    # -- what nodes tell (NodeObserver) ------------------------------------------------------------
+    # -- node events (NodeObserver) ----------------------------------------------------------------
 
     def on_event(self, node_id: int, text: str) -> None:
         self.trace(f"n{node_id} {text}")

@@ -18,7 +18,7 @@ from tests.unit.raft.nodes import MemoryLog
 
 @dataclass(slots=True)
 class LogWrite:
-    """An atomic write: the log is cut before `entries[0].index`, then `entries` are appended."""
+    """An atomic write: the log is truncated before `entries[0].index`, then `entries` are appended."""
 
     hard_state: HardState | None
     entries: Sequence[Entry]
@@ -114,7 +114,7 @@ class StateAt:
     """The state after an entry. The entry determines the rows, but not the membership."""
 
     entry_id: EntryId
-    #: Payload of the newest applied MEMBERSHIP entry, or empty if there was none.
+    #: Payload of the latest applied MEMBERSHIP entry, or empty if there was none.
     membership: bytes = b""
 
 
@@ -167,7 +167,7 @@ class VirtualState:
 
 
 class SyncWriter:
-    """Group commit: one fsync at a time, which reports the newest ticket requested before it began."""
+    """Group commit: one fsync at a time, which reports the latest ticket requested before it began."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Draws random faults and their durations.
 
-There is one handler for each name in `profile.FAULT_WEIGHTS`. A handler also schedules the repair of what it
-breaks, and `end` repairs everything at once.
+There is one handler for each name in `profile.FAULT_WEIGHTS`. Each handler also schedules the end of its
+fault, and `end` clears all faults immediately.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Faults:
             self._schedule_next()
 
     def end(self) -> None:
-        """Repair everything, and inject no more faults."""
+        """Clear all faults, and stop injecting new ones."""
         self._has_ended = True
         cluster = self._cluster
         cluster.network.heal()
@@ -176,7 +176,7 @@ class Faults:
         node.at_stop_point(self._rng.choice(STOP_POINTS), lambda: node.compute(busy_ns))
 
     def _false_busy(self, node: Node, count: int = 20) -> None:
-        """Send `Busy` in the name of any other node, across all cuts, with about the receiver's term."""
+        """Forge `Busy` from a random peer with roughly the receiver's term, bypassing partitions."""
         if node.core is not None and not self._has_ended and count:
             term = max(0, node.core.current_term + self._rng.choice((0, 0, 0, -1, 1)))
             for sender in self._others(node):
@@ -202,7 +202,7 @@ class Faults:
                 self._draw_ns(10, 100), lambda: setattr(process, "is_apply_stalled", False)
             )
 
-    # -- what is no fault, but must do no harm -----------------------------------------------------
+    # -- normal events that must be harmless -------------------------------------------------------
 
     def _flush_state(self, node: Node) -> None:
         node.state.flush()
@@ -211,7 +211,7 @@ class Faults:
         node.receive(Transfer(self._rng.choice(self._cluster.voter_ids())))
 
     def _campaign(self, node: Node) -> None:
-        """Make a node try to lead: by a request to its leader, or by asking the voters at once."""
+        """Make a node seek leadership, either by requesting a transfer or by campaigning immediately."""
         node.receive(Call(self._rng.choice((RaftCore.campaign, _ask_to_lead))))
 
     def _step_down(self, node: Node) -> None:
@@ -220,7 +220,7 @@ class Faults:
         self._cluster.timeline.after(self._draw_ns(20, 400), lambda: node.receive(Call(_stand_again)))
 
     def _priority(self, node: Node) -> None:
-        """Give a node any priority. The higher ones outlast `end`, because the group must serve with them."""
+        """Set a random priority. Higher ones outlast `end`, because the group must work with them."""
         priority = self._rng.randint(1, PRIORITY_MAX)
         node.receive(Call(lambda core, _: core.set_health(priority)))
         self._cluster.timeline.after(self._draw_ns(100, 1000), lambda: node.receive(Call(_stand_again)))
@@ -233,14 +233,14 @@ class Faults:
         self._crash(node)
 
     def _distrust_clock(self, node: Node) -> None:
-        """Make a node believe for some time that its clock is wrong."""
+        """Mark a node's clock as unreliable for some time."""
         node.receive(Call(self._rng.choice((RaftCore.distrust_clock, _distrust_clock_rate))))
         self._cluster.timeline.after(self._draw_ns(20, 400), lambda: node.receive(Call(_trust_clock)))
 
     def _drift(self, node: Node) -> None:
         node.change_drift()
 
-    # -- members come and go -----------------------------------------------------------------------
+    # -- membership changes ------------------------------------------------------------------------
 
     def _compact(self, node: Node) -> None:
         if self._rng.random() < 0.7:
@@ -282,7 +282,7 @@ class Faults:
         target.receive(Change(change))
 
     def _retire_removed(self) -> None:
-        """Stop the processes of nodes that know of their removal, after a random time."""
+        """Stop the processes of nodes that have seen their removal, after a random time."""
         for node in self._nodes():
             if node.core is not None and node.core.is_removed and self._rng.random() < 0.2:
                 node.retire()

@@ -70,7 +70,7 @@ class Node:
         self.fsync_slowness = 1
         self.is_paused = False
         self._pause_count = 0
-        #: The interrupted turn, if the process was stopped in the middle of one.
+        #: The interrupted iteration, if the process was paused in the middle of one.
         self._iteration: Iterator[StopPoint] | None = None
         self._is_waking = False
         self._stop_point: StopPoint | None = None
@@ -78,7 +78,7 @@ class Node:
 
     @property
     def initial_members(self) -> tuple[int, ...]:
-        """Return the initial members that this node knows, none for a node that joined."""
+        """Return this node's initial members, which are empty if it joined later."""
         return self._config.voters
 
     @property
@@ -88,16 +88,16 @@ class Node:
 
     @property
     def is_learner(self) -> bool:
-        """True if the node knows that it is a learner."""
+        """True if the node is a learner in its own membership."""
         core = self.core
         return core is not None and self.node_id in core.committed_membership.learners
 
     @property
     def is_mid_iteration(self) -> bool:
-        """True if a turn is interrupted. The log may then be behind the core."""
+        """True if an iteration is interrupted. The log may then be behind the core."""
         return self._iteration is not None
 
-    # -- life and death ----------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start a process with the content of the disk."""
@@ -170,7 +170,7 @@ class Node:
         self._timeline.after(pause_ns, lambda: self._go_on(count))
 
     def compute(self, busy_ns: int) -> None:
-        """Keep the event loop busy for some time, at any point. The watchdog tells the peers."""
+        """Keep the event loop busy for some time, at any point. The watchdog notifies the peers."""
         self.pause(busy_ns)
         self._announce_busy(self._pause_count)
 
@@ -200,7 +200,7 @@ class Node:
             self._run_iteration()
 
     def at_stop_point(self, point: StopPoint, action: Callable[[], None]) -> None:
-        """Call `action` (a pause or a crash) the next time that a turn reaches `point`."""
+        """Call `action` (a pause or a crash) the next time that an iteration reaches `point`."""
         self._stop_point = point
         self._stop_action = action
 
@@ -208,10 +208,10 @@ class Node:
         """Cancel the action of `at_stop_point`."""
         self._stop_point = None
 
-    # -- turns -------------------------------------------------------------------------------------
+    # -- iterations --------------------------------------------------------------------------------
 
     def receive(self, one: Input) -> None:
-        """Deliver an input to the process: at once, or together with the next ones."""
+        """Deliver an input to the process: immediately, or together with the next ones."""
         if self.process is None:
             return
         self.process.inbox.append(one)
@@ -235,7 +235,7 @@ class Node:
             self._continue_iteration()
 
     def _continue_iteration(self) -> None:
-        assert self._iteration is not None, "there is a turn to continue"
+        assert self._iteration is not None, "there is an iteration to continue"
         for point in self._iteration:
             if point == self._stop_point:
                 self._stop_point = None

@@ -1,9 +1,9 @@
 """One incarnation of a node, from start to crash: the product's core and driver on virtual disks and links.
 
-A turn is a generator. It yields at each point where the process can be stopped or killed. Between two such
-points nothing else happens:
+An iteration is a generator that yields at each point where the process can be paused or killed. The steps
+between two such points are atomic:
 
-  read the inputs -> sample the clock -> step the core -> carry out each Ready, apply
+  read the inputs -> sample the clock -> step the core -> process each Ready, apply
                   -> answer reads -> request a sync
 
 All events are reported to an `Observer`.
@@ -40,7 +40,7 @@ from tests.simulation.raft.network import Envelope, SnapshotArrived, SnapshotStr
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Operation, Outcome
 from tests.support.clock import MILLISECOND
 
-#: Points at which a turn can be interrupted, named after the last step.
+#: Points at which an iteration can be interrupted, named after the last step.
 StopPoint = Step | Literal["inputs read", "clock sampled", "core stepped", "applied"]
 STOP_POINTS: tuple[StopPoint, ...] = tuple(
     point for literal in get_args(StopPoint) for point in get_args(literal)
@@ -56,7 +56,7 @@ class Synced:
 
 @dataclass(slots=True)
 class Transfer:
-    """An input: an operator requests a transfer of leadership."""
+    """An input: an operator requests a leadership transfer."""
 
     to: int
 
@@ -127,18 +127,18 @@ class Process:
         self.read_clock = read_clock
         self._send = send
         self._send_envelope = send_envelope
-        #: Nodes that are being sent a snapshot, with the time at which the transfer is given up.
+        #: Nodes that are being sent a snapshot, with the time at which the transfer times out.
         self._streams: dict[int, int] = {}
         #: The received snapshot, until the core has decided about it.
         self._received: StateAt | None = None
-        #: True after the core has accepted a snapshot, until its Ready is carried out.
+        #: True after the core has accepted a snapshot, until its Ready is processed.
         self.is_restoring = False
         self._election_timeout_ns = config.election_timeout_ms * MILLISECOND
         recover_log(log, AppliedState(state.applied.index, state.applied.term), state.installed)
         self.inbox: list[Input] = []
         self.is_tick_due = False
         self._ticked_ns: int | None = None
-        #: True while the state machine refuses writes (a write stall of RocksDB).
+        #: True while the state machine rejects writes (a write stall of RocksDB).
         self.is_apply_stalled = False
         self._unapplied: deque[Entry] = deque()
         #: index -> (term, write) of everything that was proposed at this index in this incarnation.
@@ -171,10 +171,10 @@ class Process:
         encoded = self.state.newest.membership
         return decode_membership(encoded) if encoded else None
 
-    # -- a turn ------------------------------------------------------------------------------------
+    # -- iterations --------------------------------------------------------------------------------
 
     def iterate(self) -> Iterator[StopPoint]:
-        """Run one turn of the event loop. Yields wherever it can be interrupted."""
+        """Run one iteration of the event loop. Yields wherever it can be interrupted."""
         inputs = self.inbox
         self.inbox = []
         yield "inputs read"
@@ -201,7 +201,7 @@ class Process:
             self.is_tick_due = False
             stalled_ns = 0 if self._ticked_ns is None else stalled_ns_of(now_ns - self._ticked_ns)
             self._ticked_ns = now_ns
-            if stalled_ns or now_ns >= self.core.tick_due_ns:  # otherwise a real node rests
+            if stalled_ns or now_ns >= self.core.tick_due_ns:  # otherwise a real node is idle
                 self.core.tick(now_ns, stalled_ns=stalled_ns)
             self.state.committed = self.core.committed_entry
             self._give_up_streams(now_ns)
@@ -228,7 +228,7 @@ class Process:
             self.core.step(one, now_ns)
 
     def finish_iteration(self) -> Iterator[StopPoint]:
-        """Carry out the Readys of the core, then answer reads."""
+        """Process the Readys of the core, then answer reads."""
         if not self.is_restoring:
             self._apply()
         while self.core.has_ready():
@@ -238,7 +238,7 @@ class Process:
         self.driver.request_sync()
 
     def process_ready(self, ready: Ready) -> Iterator[StopPoint]:
-        """Carry out one Ready."""
+        """Process one Ready."""
         for point in self.driver.process_ready(ready):
             if point == "log written":
                 self.observer.on_log_written(self.node_id, ready.entries)

@@ -146,7 +146,7 @@ class Profile:
 
     @classmethod
     def churning(cls, rng: random.Random) -> Profile:
-        """Draw the parameters of a run with permanent membership changes and log compaction."""
+        """Draw the parameters of a run with continuous membership changes and log compaction."""
         profile = cls.drawn(rng)
         profile.election_timeout_ms = 100
         profile.fault_weights = tuple(

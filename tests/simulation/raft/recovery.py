@@ -23,9 +23,9 @@ _PAUSE_MS = 20
 
 
 def require_recovery(cluster: Cluster) -> int:
-    """Write and read at the leader, read at every node, wait until all have applied all.
+    """Write and read at the leader, read at every node, and wait until all entries are applied.
 
-    Return the virtual ms.
+    Return the elapsed virtual time in milliseconds.
     """
     begin_ns = cluster.timeline.ns
     deadline_ns = begin_ns + _recovery_ms_max(cluster) * MILLISECOND

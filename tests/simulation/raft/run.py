@@ -1,4 +1,4 @@
-"""Runs one seed: a time with many faults, then a time without, in which the cluster must recover.
+"""Runs one seed: a fault injection phase, then a fault-free phase in which the cluster must recover.
 
 The result depends only on the `RunSpec`.
 """

@@ -1,4 +1,4 @@
-"""A cluster on which scenarios run. It only has the faults of the script.
+"""A cluster for scripted scenarios, without random faults.
 
 Scenarios name nodes by their role (leader, others), because the first leader is random. A script can make a
 node's election timer fire, which is the only place that accesses the core.
@@ -69,7 +69,7 @@ class Stage(Cluster):
         return operation
 
     def write(self, node: Node) -> Operation:
-        """Write a value, and wait for the acknowledgement."""
+        """Write a value, and wait for the acknowledgment."""
         operation = self.ask(node, WRITE)
         self.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=1_000)
         assert operation.outcome is Outcome.DONE, f"{operation} at node {node.node_id}"
@@ -101,7 +101,7 @@ class Stage(Cluster):
         assert self.run_until(is_reached, within_ms=within_ms), what
 
     def require(self, is_reached: Callable[[], bool], what: str, *, within_ms: int = 2_000) -> None:
-        """Run until the condition is true. Otherwise the cluster is not live."""
+        """Run until the condition is true. A timeout is a liveness violation."""
         if not self.run_until(is_reached, within_ms=within_ms):
             raise Violation(None, what)
 
@@ -111,7 +111,7 @@ class Stage(Cluster):
         node.core._state.election_wait_ns = 0
 
     def let_lead(self, node: Node) -> None:
-        """Make the node campaign until it leads, as far as the other nodes allow it."""
+        """Make the node campaign until it is elected, as far as the other nodes allow it."""
 
         def leads() -> bool:
             assert node.core is not None, f"node {node.node_id} runs"

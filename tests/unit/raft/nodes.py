@@ -238,7 +238,7 @@ def new_leader(
 def leader(terms: Sequence[int] = (), *, voters: tuple[int, ...] = (1, 2, 3), **config: Any) -> Node:
     """Return a leader that has committed and applied its empty entry.
 
-    The followers have the entry, know that it is committed, and have acknowledged the first round.
+    The followers have the entry, have its commit index, and have acknowledged the first round.
     """
     node = new_leader(terms, voters=voters, **config)
     node.settle()
@@ -310,7 +310,7 @@ def acknowledge(node: Node, *senders: int) -> None:
 
 
 def with_learner() -> Node:
-    """Return the leader of voters 1 2 3 and learner 4. The learner lacks the whole log."""
+    """Return the leader of voters 1 2 3 and learner 4. The learner's log is empty."""
     node = leader()
     node.change(AddMember(b"", is_staged=False))
     node.settle()

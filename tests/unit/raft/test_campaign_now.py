@@ -22,7 +22,7 @@ def campaign(node: Node) -> list[RequestVote]:
 
 
 def followed(**config: int) -> Node:
-    """Return a follower that has just heard from its leader, node 2."""
+    """Return a follower that has just received a message from its leader, node 2."""
     node = follower(**config)
     node.step(Heartbeat(1, 2, 1, 0, 1))
     node.take()

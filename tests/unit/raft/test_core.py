@@ -35,7 +35,7 @@ def test_every_message_has_a_handler_in_every_role() -> None:
 
 @pytest.mark.parametrize(("sender", "to"), [(1, 1), (2, 3), (0, 1)])
 def test_a_message_from_or_to_somebody_else_is_refused(sender: int, to: int) -> None:
-    """Raft §6: the message is refused and changes nothing."""
+    """Raft §6: the message is rejected and changes nothing."""
     node = Node([1])
     with pytest.raises(ProtocolError, match=f"from node {sender} to {to}"):
         node.step(Heartbeat(7, sender, to, 0, 1))

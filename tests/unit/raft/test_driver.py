@@ -1,4 +1,4 @@
-"""The order in which a Ready is carried out.
+"""The order in which a Ready is processed.
 
 Source: Raft Figure 2, "updated on stable storage before responding to RPCs"; thesis §10.2.1; Raft §7.
 """
@@ -44,7 +44,7 @@ class Recorder:
         self.told.append(("persisted", entry_id.index))
 
     def process_ready(self, ready: Ready) -> list[object]:
-        """Carry out a Ready, and return the recorded calls."""
+        """Process a Ready, and return the recorded calls."""
         for _ in self.driver.process_ready(ready):
             pass
         self.driver.request_sync()

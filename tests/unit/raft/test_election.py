@@ -120,14 +120,14 @@ def test_a_majority_of_pre_votes_starts_the_election() -> None:
 
 
 def test_a_new_groups_log_begins_with_its_cluster_version() -> None:
-    """So the first leader serves clients only once the version is in force. Later ones don't append it."""
+    """The first leader serves clients only once the version applies. Later leaders do not append it."""
     for terms, kind, payload in (([], CLUSTER_VERSION, b"2"), ([1], EMPTY, b"")):
         entries = new_leader(terms, initial_cluster_version=b"2").take().entries
         assert entries == [Entry(len(terms) + 1, len(terms) + 1, kind, payload)]
 
 
 def test_a_majority_of_votes_makes_a_leader_that_appends_an_empty_entry() -> None:
-    """Raft §5.2, §8: the new leader sends its first entry at once."""
+    """Raft §5.2, §8: the new leader sends its first entry immediately."""
     node = candidate([1, 2])
     node.step(vote_reply(3, 3))
     assert node.core.role is LEADER
@@ -249,7 +249,7 @@ def test_a_leader_never_overwrites_its_log_on_election() -> None:
 
 
 def free_follower(terms: list[int], *, term: int = 0) -> Node:
-    """Return a follower that has not heard from a leader for an election timeout, after its quiet start."""
+    """Return a follower without leader contact for an election timeout, after its quiet start."""
     node = Node(terms, current_term=term or None)
     node.wait(TIMEOUT_MS)
     return node
@@ -339,7 +339,7 @@ def test_a_pre_vote_is_denied_to_a_log_that_is_behind() -> None:
 
 @pytest.mark.parametrize("asked_term", [3, 5])
 def test_a_pre_vote_for_a_term_that_is_over_is_denied_with_the_own_term(asked_term: int) -> None:
-    """etcd issue 8243: a node in an earlier term must learn the later one, or no candidate ever wins."""
+    """etcd issue 8243: a node in an earlier term must adopt the later one, or no candidate ever wins."""
     node = free_follower([1, 2], term=5)
     node.step(vote_request(asked_term, 2, (2, 9), is_pre_vote=True))
     assert node.take() == Ready(messages=[denial(5, 2, is_pre_vote=True)])
@@ -396,7 +396,7 @@ def test_a_promise_to_a_leader_outlives_a_change_of_term() -> None:
 
     1. Node 1 acknowledges a round of leader 2.
 
-    2. It learns of a higher term.
+    2. It sees a higher term.
 
     3. Node 3 requests its vote in an even higher term. Leader 2 may still rely on its lease.
     """
@@ -409,7 +409,7 @@ def test_a_promise_to_a_leader_outlives_a_change_of_term() -> None:
 
 
 def test_a_leader_ignores_candidates() -> None:
-    """Thesis §6.4.1: until check-quorum ends its term, it counts as a node that has heard from a leader."""
+    """Thesis §6.4.1: until check-quorum ends its term, it counts as having an active leader."""
     node = leader()
     node.step(vote_request(9, 2, (9, 9)), vote_request(9, 3, (9, 9), is_pre_vote=True))
     assert node.take() == Ready(messages=[denial(1, 3, is_pre_vote=True)])
@@ -509,7 +509,7 @@ def test_a_leader_of_five_needs_two_others() -> None:
 
 
 def test_a_new_leader_has_a_timeout_to_be_heard() -> None:
-    """Thesis §6.2: neither replies nor silence in earlier terms count."""
+    """Thesis §6.2: neither replies nor missed replies in earlier terms count."""
     node = new_leader()
     node.tick_after(TIMEOUT_MS - 1)
     assert node.core.role is LEADER
@@ -552,8 +552,8 @@ def test_two_leaders_of_one_term_are_refused() -> None:
 def test_a_lone_voter_leads_as_soon_as_its_vote_is_durable() -> None:
     """Raft §5.2: it is its own majority and waits only for its disk, also to commit.
 
-    If it led before its vote was durable, then after a crash it could lead the same term again, with other
-    entries. Learners would take them for the entries that they have.
+    If it became leader before its vote was durable, it could win the same term again after a crash and append
+    different entries, which learners would mistake for the ones that they already have.
     """
     node = Node(voters=(1,))
     node.tick_after(0)

@@ -20,7 +20,7 @@ def test_a_leader_gets_what_followers_pass_on_in_its_term() -> None:
 
 
 def test_a_commit_is_announced_to_those_who_have_it_and_were_not_told() -> None:
-    """Contract of `announce_commit`: like the next tick, but at once and only to the given nodes."""
+    """Contract of `announce_commit`: like the next tick, but immediately and only to the given nodes."""
     node = leader()
     node.core.propose(b"a")
     node.settle()
@@ -36,4 +36,4 @@ def test_a_commit_is_announced_to_those_who_have_it_and_were_not_told() -> None:
     assert not node.core.has_ready()
     other = follower([1])
     other.core.announce_commit([3])
-    assert not other.core.has_ready(), "only a leader knows"
+    assert not other.core.has_ready(), "only a leader announces commits"

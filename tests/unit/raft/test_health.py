@@ -61,7 +61,7 @@ def test_a_node_with_the_lowest_priority_does_not_campaign() -> None:
 
 
 def test_a_follower_that_may_not_lead_forgets_a_leader_that_is_silent() -> None:
-    """Its clients then learn that there is no leader, as on other nodes."""
+    """Its clients then see that there is no leader, as on other nodes."""
     node = follower([1])
     node.core.set_health(NEVER_CAMPAIGNS)
     assert node.core.leader_id == 2
@@ -78,7 +78,7 @@ def test_a_candidate_that_may_not_lead_gives_up() -> None:
 
 
 def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
-    """Thesis §3.10: the leader gives up the transfer after an election timeout."""
+    """Thesis §3.10: the leader aborts the transfer after an election timeout."""
     node = follower([1])
     node.core.set_health(NEVER_CAMPAIGNS)
     node.step(TimeoutNow(1, 2, 1))
@@ -129,7 +129,7 @@ def test_a_clock_of_a_wrong_rate_gives_no_lease_and_doubles_the_promise() -> Non
 
 
 def test_a_follower_whose_clock_jumped_keeps_its_promise_from_then_on() -> None:
-    """Thesis §4.2.3: by its clock the leader was silent for long, but possibly not in reality."""
+    """Thesis §4.2.3: the jump makes the last leader contact look older than it may be."""
     node = follower([1])
     node.wait(60_000)
     node.core.distrust_clock(node.now_ns)
@@ -141,7 +141,7 @@ def test_a_follower_whose_clock_jumped_keeps_its_promise_from_then_on() -> None:
 
 
 def test_a_follower_whose_clock_jumped_does_not_campaign_at_once() -> None:
-    """The jump does not show that the leader is silent."""
+    """The jump does not show that the leader is unresponsive."""
     node = follower([1])
     node.wait(60_000)
     node.core.distrust_clock(node.now_ns)
@@ -150,7 +150,7 @@ def test_a_follower_whose_clock_jumped_does_not_campaign_at_once() -> None:
 
 
 def test_a_clock_that_went_back_does_not_lengthen_a_lease() -> None:
-    """The newest reading counts, also for requests with an older one."""
+    """The latest reading counts, also for requests with an older one."""
     node = leader()
     node.tick_after(HEARTBEAT_MS)
     before_ns = node.now_ns

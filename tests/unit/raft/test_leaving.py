@@ -76,7 +76,7 @@ def test_a_leader_that_is_to_go_transfers_leadership_until_somebody_takes_it() -
 
 
 def test_a_leader_that_is_to_go_serves_between_two_who_may_take_it() -> None:
-    """Thesis §3.10: proposals are refused only during a transfer."""
+    """Thesis §3.10: proposals are rejected only during a transfer."""
     node = leader()
     node.change(RemoveMember(1))
     node.settle()
@@ -111,7 +111,7 @@ def test_a_leader_that_is_to_go_counts_no_vote_of_its_own_half() -> None:
 
 
 def test_a_removed_follower_is_sent_entries_until_it_knows() -> None:
-    """Thesis §4.2.3: a node that knows of its removal does not campaign."""
+    """Thesis §4.2.3: a node that has seen its removal does not campaign."""
     node = leader()
     node.change(RemoveMember(3))
     node.settle()
@@ -153,7 +153,7 @@ def test_an_answer_of_somebody_forgotten_is_dropped() -> None:
 
 
 def test_a_node_knows_that_it_is_removed_once_that_is_committed() -> None:
-    """RaftCore.is_removed: an uncommitted removal can still be cut from the log."""
+    """RaftCore.is_removed: an uncommitted removal can still be truncated from the log."""
     node = follower([1])
     node.step(brought(Membership((2, 3), newest_id=3)))
     node.settle()
@@ -163,7 +163,7 @@ def test_a_node_knows_that_it_is_removed_once_that_is_committed() -> None:
 
 
 def test_a_node_that_joins_is_not_removed() -> None:
-    """RaftCore.is_removed: it does not know the members yet."""
+    """RaftCore.is_removed: the node has no membership yet."""
     node = Node(voters=())
     assert not node.core.is_removed
     node.tick_after(10 * TIMEOUT_MS)

@@ -18,7 +18,7 @@ class WrittenLog:
         self.log = RaftLog(self.reader, applied=applied_id, cache_bytes_max=cache_bytes_max)
 
     def write(self) -> EntryId:
-        """Write the entries that were not accepted yet. Return the name to report the write with."""
+        """Write the entries that were not accepted yet. Return the id to report the write with."""
         entries = self.log.take_unaccepted()
         self.reader.append(None, entries)
         return EntryId(entries[-1].term, entries[-1].index)
@@ -62,7 +62,7 @@ def test_cutting_takes_persistence_back() -> None:
 
 
 def test_a_report_of_a_cut_write_counts_for_what_is_left_of_it() -> None:
-    """etcd: entries that are cut during their write must not count as durable."""
+    """etcd: entries that are truncated during their write must not count as durable."""
     written = WrittenLog()
     written.log.append_from_leader(entries_of(1, 1, 1))
     first = written.write()
@@ -135,14 +135,14 @@ def test_the_later_term_is_more_up_to_date_then_the_longer_log(
 
 
 def test_the_first_entry_of_a_term_is_found_above_what_is_committed() -> None:
-    """Raft §5.3: going back by a whole term. Committed entries always match."""
+    """Raft §5.3: backtracking by a whole term. Committed entries always match."""
     log = WrittenLog(1, 2, 2, 2, 3, 3, applied=2).log
     assert log.first_index_of_term_at(4) == 3
     assert log.first_index_of_term_at(6) == 5
 
 
 def test_the_last_entry_of_a_term_is_found_in_a_range() -> None:
-    """Raft §5.3: the leader's part of going back."""
+    """Raft §5.3: the leader's part of backtracking."""
     log = WrittenLog(1, 2, 2, 4, 4).log
     assert log.last_index_of_term(2, 1, 6) == 3
     assert log.last_index_of_term(2, 1, 3) == 2

@@ -1,6 +1,6 @@
-"""Which test shows which rule of the Raft paper and of the thesis.
+"""Maps each rule of the Raft paper and the thesis to the tests that cover it.
 
-Figure 2, State, currentTerm: saved before an answer, 0 at first, rises
+Figure 2, State, currentTerm: persisted before replying, initially 0, monotonic
     test_paper_figure_2.test_a_new_node_begins_with_nothing
     test_paper_figure_2.test_the_current_term_only_rises
     test_replication.test_a_follower_answers_once_its_disk_has_the_entries
@@ -23,22 +23,22 @@ Figure 2, State, nextIndex[] and matchIndex[]
 Figure 2, AppendEntries RPC, arguments and results
     test_paper_figure_2.test_an_append_carries_what_the_paper_says
     test_paper_figure_2.test_an_append_is_answered_with_the_current_term
-Figure 2, AppendEntries RPC, receiver 1: an older term is refused
+Figure 2, AppendEntries RPC, receiver 1: an older term is rejected
     test_election.test_a_leader_of_a_lower_term_learns_the_own_term
-Figure 2, AppendEntries RPC, receiver 2: the entry before must be there
+Figure 2, AppendEntries RPC, receiver 2: the previous entry must match
     test_replication.test_an_append_behind_a_gap_is_rejected_with_where_the_log_ends
     test_replication.test_an_append_behind_another_term_is_rejected_with_that_terms_first_entry
-Figure 2, AppendEntries RPC, receiver 3: a conflict cuts, nothing else does
+Figure 2, AppendEntries RPC, receiver 3: only a conflict truncates the log
     test_replication.test_a_conflicting_suffix_is_replaced
     test_replication.test_an_old_append_does_not_cut_what_came_after_it
-Figure 2, AppendEntries RPC, receiver 4: what is new is appended
+Figure 2, AppendEntries RPC, receiver 4: new entries are appended
     test_replication.test_an_append_that_overlaps_adds_what_is_new
 Figure 2, AppendEntries RPC, receiver 5: min(leaderCommit, index of last new entry)
     test_replication.test_a_follower_commits_no_further_than_the_last_new_entry
 Figure 2, RequestVote RPC, arguments and results
     test_paper_figure_2.test_a_vote_request_carries_what_the_paper_says
     test_paper_figure_2.test_a_vote_is_answered_with_the_current_term
-Figure 2, RequestVote RPC, receiver 1: an older term is refused
+Figure 2, RequestVote RPC, receiver 1: an older term is rejected
     test_election.test_a_vote_is_denied_to_a_lower_term
 Figure 2, RequestVote RPC, receiver 2: one vote a term, for a log that is up to date
     test_election.test_a_node_votes_once_in_a_term
@@ -69,13 +69,13 @@ Figure 2, candidates: an AppendEntries of a new leader makes a follower
     test_election.test_a_candidate_follows_the_leader_of_its_term
 Figure 2, candidates: a timeout begins a new election
     test_election.test_a_candidate_tries_again_after_a_timeout
-Figure 2, leaders: heard at once, and again in idle times
+Figure 2, leaders: heartbeats upon election and while idle
     test_paper_figure_2.test_a_new_leader_is_heard_at_once
     test_paper_figure_2.test_an_idle_leader_is_heard_before_anybody_campaigns
     test_replication.test_a_leader_sends_heartbeats_at_their_interval
 Figure 2, leaders: a command is appended, and answered once it is applied
     test_paper_figure_2.test_a_command_is_appended_and_comes_back_once_it_is_committed
-Figure 2, leaders: who lacks entries is sent them from nextIndex on
+Figure 2, leaders: a lagging follower is sent entries from nextIndex on
     test_paper_figure_2.test_a_follower_that_lacks_entries_is_sent_them_from_its_next_index_on
 Figure 2, leaders: success moves nextIndex and matchIndex, a conflict lowers nextIndex
     test_paper_figure_2.test_a_success_moves_the_match_and_the_next_index
@@ -98,17 +98,17 @@ Raft §7, Figure 13: snapshots
 
 Thesis §3.4: timeouts are spread
     test_election.test_election_timeouts_are_spread_over_one_to_two_timeouts
-Thesis §3.5: a lost append is retried without end, and logs are made alike
+Thesis §3.5: a lost append is retried indefinitely, until the logs match
     test_replication.test_a_lost_append_is_sent_again
     test_replication.test_a_lost_probe_is_sent_again
-Thesis §3.6: who may be elected, and what commits
+Thesis §3.6: election restriction and commit rule
     test_log.test_the_later_term_is_more_up_to_date_then_the_longer_log
     test_replication.test_an_entry_of_an_earlier_term_is_not_committed_by_counting
-Thesis §3.7: RPCs may come twice
+Thesis §3.7: RPCs are idempotent
     test_paper_thesis.test_an_append_that_comes_twice_is_answered_twice_and_appended_once
     test_replication.test_an_answer_twice_is_one_answer
     test_election.test_a_vote_counts_once
-Thesis §3.8: what is saved, and what a restart begins from
+Thesis §3.8: persisted state and restarts
     test_paper_thesis.test_the_log_outlives_a_restart
     test_paper_thesis.test_a_restarted_node_commits_anew_what_its_leader_says
 Thesis §3.9: broadcasts take far less than an election timeout
@@ -119,7 +119,7 @@ Thesis §3.10: leadership transfer
     test_transfer.test_a_target_that_is_behind_catches_up_first
     test_transfer.test_the_target_campaigns_at_once_without_a_pre_vote
     test_transfer.test_a_transfer_is_given_up_after_an_election_timeout
-Thesis §4.1: a membership counts once appended; one change at a time; strangers are heard
+Thesis §4.1: a membership counts once appended; one change at a time; RPCs from non-members are accepted
     test_reconfiguration.test_a_membership_counts_at_the_leader_as_soon_as_it_is_appended
     test_reconfiguration.test_a_membership_counts_at_a_follower_as_soon_as_it_is_appended
     test_reconfiguration.test_a_membership_falls_with_its_entry
@@ -128,7 +128,7 @@ Thesis §4.1: a membership counts once appended; one change at a time; strangers
     test_paper_thesis.test_a_follower_takes_entries_of_a_leader_that_it_does_not_know_as_a_member
     test_paper_thesis.test_a_node_that_knows_nobody_takes_entries
     test_paper_thesis.test_a_node_votes_for_a_candidate_that_it_does_not_know_as_a_member
-Thesis §4.2: a change must leave a group that can decide
+Thesis §4.2: a change must preserve quorum
     test_reconfiguration.test_no_change_to_voters_without_a_live_majority
 Thesis §4.2.1: new servers catch up first
     test_paper_thesis.test_a_new_server_joins_without_delaying_what_is_committed
@@ -154,7 +154,7 @@ Thesis §4.3: joint consensus
     test_reconfiguration.test_the_leader_leaves_a_joint_membership_once_it_is_committed
     test_reconfiguration.test_the_next_leader_leaves_a_joint_membership_that_it_finds
     test_quorum.test_a_joint_value_is_the_largest_that_each_half_reached
-Thesis §6.2: who isn't heard by a majority steps down
+Thesis §6.2: a leader without a quorum steps down
     test_election.test_a_leader_that_hears_no_majority_steps_down
     test_replication.test_only_a_leader_takes_proposals
 Thesis §6.4: read-only queries
@@ -200,14 +200,14 @@ def table() -> dict[str, list[str]]:
             rows[rule].append(line.strip())
         elif line:
             rule = line
-            assert rule not in rows, f"{rule} stands there twice"
+            assert rule not in rows, f"{rule} is listed twice"
             rows[rule] = []
     return rows
 
 
 @cache
 def read_tests(module: str) -> dict[str, str]:
-    """Return the tests of a file in this folder, with their docstrings."""
+    """Return the tests of a file in this directory, with their docstrings."""
     tree = ast.parse((DIRECTORY / f"{module}.py").read_text(encoding="utf-8"))
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef)]
     return {each.name: ast.get_docstring(each) or "" for each in functions if each.name.startswith("test_")}
@@ -216,7 +216,7 @@ def read_tests(module: str) -> dict[str, str]:
 def test_every_rule_has_a_test_that_exists() -> None:
     """Detects tests in the table that were renamed or removed."""
     for rule, names in table().items():
-        assert names, f"nothing shows {rule}"
+        assert names, f"no test covers {rule}"
         for name in names:
             module, _, function = name.partition(".")
             assert function in read_tests(module), f"{rule}: there is no {name}"

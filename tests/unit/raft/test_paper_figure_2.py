@@ -58,7 +58,7 @@ MESSAGES: list[Message] = [
 
 
 def peer_of(node: Node, node_id: int) -> PeerStatus:
-    """Return what the leader knows about a follower."""
+    """Return the leader's view of a follower."""
     return next(peer for peer in node.core.status(node.now_ns).peers if peer.node_id == node_id)
 
 

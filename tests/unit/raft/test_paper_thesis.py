@@ -138,7 +138,7 @@ def test_a_leader_replicates_to_a_group_that_it_is_to_leave() -> None:
 
 
 def test_a_removed_server_cannot_disturb_a_group_with_a_leader() -> None:
-    """Thesis §4.2.3: a node that hears from a leader ignores both the vote request and its term."""
+    """Thesis §4.2.3: a node with an active leader ignores both the vote request and its term."""
     node = follower([1])
     node.step(vote_request(9, 9, (9, 9)), vote_request(9, 9, (9, 9), is_pre_vote=True))
     assert node.core.current_term == 1

@@ -130,10 +130,10 @@ def test_a_read_sees_what_was_committed_when_it_was_asked_for() -> None:
 
 
 def test_a_read_before_the_terms_first_commit_waits_for_that_entry() -> None:
-    """Thesis §6.4, step 1: before that, the leader may not know what its predecessors have committed.
+    """Thesis §6.4, step 1: until then, the leader's commit index may be behind its predecessor's.
 
-    The leader of term 1 may have committed entry 2. This leader does not know it (its commit index is 0), but
-    all such entries are before its own entry 3.
+    The leader of term 1 may have committed entry 2. This leader's commit index is still 0, but all such
+    entries precede its own entry 3.
     """
     node = new_leader([1, 1])
     node.settle()
@@ -145,7 +145,7 @@ def test_a_read_before_the_terms_first_commit_waits_for_that_entry() -> None:
 
 
 def test_reads_of_a_leader_that_steps_down_are_refused() -> None:
-    """ReadState.index: the reads can no longer be confirmed. Followers are told as well."""
+    """ReadState.index: the reads can no longer be confirmed. Followers are notified as well."""
     node = after_lease()
     node.settle()
     node.read(1)
@@ -171,7 +171,7 @@ def test_a_partitioned_leader_answers_no_read() -> None:
 
 
 def test_waiting_reads_are_bounded() -> None:
-    """RaftConfig.pending_reads_max: the leader refuses more reads."""
+    """RaftConfig.pending_reads_max: the leader rejects more reads."""
     node = leader(pending_reads_max=2)
     for context in (1, 2, 3):
         node.read(context)
@@ -211,7 +211,7 @@ def test_a_follower_asks_its_leader() -> None:
 
 
 def test_an_answer_twice_or_to_another_incarnation_is_dropped() -> None:
-    """A restarted node numbers its requests anew.
+    """A restarted node restarts its request numbering.
 
     An old reply could be older than the request with its number.
     """
@@ -234,7 +234,7 @@ def test_a_follower_without_a_leader_refuses() -> None:
 
 
 def test_reads_at_a_lost_leader_are_refused() -> None:
-    """ReadState.index: at a new term, at an election, and if the old leader refuses."""
+    """ReadState.index: at a new term, at an election, and if the old leader rejects the read."""
     node = follower([1])
     node.read(1)
     node.settle()
@@ -371,7 +371,7 @@ def test_a_lease_ends_with_the_leadership() -> None:
 
 
 def test_a_lease_of_an_earlier_term_is_worth_nothing() -> None:
-    """Thesis §6.4.1: other nodes may have led in between."""
+    """Thesis §6.4.1: other nodes may have been leader in between."""
     node = leader()
     assert node.lease_is_valid()
     node.step(HeartbeatReply(2, 2, 1, 0))

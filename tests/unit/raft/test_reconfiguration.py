@@ -71,7 +71,7 @@ def test_a_membership_counts_at_a_follower_as_soon_as_it_is_appended() -> None:
 
 
 def test_a_membership_falls_with_its_entry() -> None:
-    """Raft §6: the entry is cut, so the previous membership is the latest again."""
+    """Raft §6: the entry is truncated, so the previous membership is the latest again."""
     node = follower([1])
     node.step(brought(WITHOUT_3))
     node.settle()
@@ -97,7 +97,7 @@ def test_a_committed_membership_is_known_as_such() -> None:
 
 
 def test_a_restarted_node_finds_memberships_in_its_log() -> None:
-    """Raft §6: the latest membership counts, although the node does not know if it is committed."""
+    """Raft §6: the latest membership counts, whether or not it is committed."""
     node = Node(entries=[*entries_of(1), membership_entry(1, 2, WITHOUT_3)])
     assert node.core.membership == WITHOUT_3
     assert node.core.committed_membership == INITIAL
@@ -154,7 +154,7 @@ def test_the_leader_leaves_a_joint_membership_once_it_is_committed() -> None:
 
 
 def test_a_joint_membership_is_not_left_for_the_commit_of_an_earlier_entry() -> None:
-    """Raft §6: until the joint membership itself is committed, its entry could be cut."""
+    """Raft §6: until the joint membership itself is committed, its entry could be truncated."""
     node = leader()
     node.core.propose(b"x")
     node.change(RemoveMember(3))
@@ -251,7 +251,7 @@ def test_a_joint_lease_needs_both_halves() -> None:
 
 
 def test_a_group_that_shrinks_to_one_goes_on_alone() -> None:
-    """Raft §6: the only voter of the new membership commits entries by itself."""
+    """Raft §6: the only voter of the new membership commits entries alone."""
     node = leader(voters=(1, 2))
     node.change(RemoveMember(2))
     node.settle()
@@ -334,7 +334,7 @@ def test_a_leader_that_has_yet_to_commit_in_its_term_defers_a_change() -> None:
 
 
 def test_a_new_member_is_probed_at_once_though_nothing_is_proposed() -> None:
-    """Thesis §4.2.1: the leader sends it the entry that adds it, and the reply shows what it lacks."""
+    """Thesis §4.2.1: the leader sends it the entry that adds it, and the reply shows where its log ends."""
     node = leader()
     node.change(AddMember(b""))
     appends = [msg for msg in node.settled_messages() if isinstance(msg, AppendEntries)]
@@ -401,7 +401,7 @@ def test_a_learner_may_lack_some_entries(lag: int, is_promoted: bool) -> None:
 
 
 def test_a_learner_that_has_fallen_silent_is_not_promoted() -> None:
-    """Thesis §4.2.1: a silent voter would be missing in the majority."""
+    """Thesis §4.2.1: an unresponsive voter could not contribute to a quorum."""
     node = leader()
     node.change(AddMember(b""))
     node.settle()

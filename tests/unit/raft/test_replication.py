@@ -89,7 +89,7 @@ def test_a_copy_of_entries_on_their_way_to_the_disk_is_not_answered_before_they_
 
 
 def test_an_append_behind_a_gap_is_rejected_with_where_the_log_ends() -> None:
-    """Raft Figure 2, AppendEntries 2. A rejection promises nothing, so it is sent at once."""
+    """Raft Figure 2, AppendEntries 2. A rejection promises nothing, so it is sent immediately."""
     node = follower([1, 1])
     node.step(append(1, (1, 5), entries_of(1, first=6)))
     assert node.take() == Ready(messages=[failure(1, 5, conflict_index=3, conflict_term=0)])
@@ -344,7 +344,7 @@ def test_a_rejection_that_points_ahead_is_refused() -> None:
 def test_an_answer_to_an_older_term_says_nothing_of_the_logs() -> None:
     """Raft Figure 2, AppendEntries 1: the reply may be late, and reach the next leadership of the same node.
 
-    It has the new term, because the follower has already learned it from this node's RequestVote.
+    It has the new term, because the follower has already adopted it from this node's RequestVote.
     """
     node = leader()
     node.core.propose(b"a")
@@ -389,7 +389,7 @@ def test_a_large_entry_is_not_sent_again_while_it_may_be_on_its_way() -> None:
     node = leader()
     node.core.propose(bytes(10 << 20))
     node.settle()
-    for _ in range(2):  # the copy is a probe, and has the same time limit
+    for _ in range(2):  # the copy is a probe, and has the same timeout
         node.wait(TIMEOUT_MS // 2 + 10 * 200 - 1)
         node.step(HeartbeatReply(1, 2, 1, 1))
         assert appends_to(node, 2) == []
@@ -399,7 +399,7 @@ def test_a_large_entry_is_not_sent_again_while_it_may_be_on_its_way() -> None:
 
 
 def test_the_timeout_counts_from_the_oldest_append_under_way() -> None:
-    """Raft §5.3: later messages don't restart the time limit of the lost one."""
+    """Raft §5.3: later messages don't restart the timeout of the lost one."""
     node = leader()
     for _ in range(2):
         node.core.propose(b"a")
@@ -410,7 +410,7 @@ def test_the_timeout_counts_from_the_oldest_append_under_way() -> None:
 
 
 def test_a_follower_that_keeps_answering_is_not_probed_again() -> None:
-    """The time limit counts from the last reply, not from the oldest message without one."""
+    """The timeout counts from the last reply, not from the oldest message without one."""
     node = leader()
     for index in range(2, 9):
         node.core.propose(b"a")
@@ -553,7 +553,7 @@ def test_a_heartbeat_commits_no_more_than_the_follower_has() -> None:
 
 
 def test_an_idle_follower_learns_of_a_commit_at_the_next_tick() -> None:
-    """Contract of `tick`: the follower does not have to wait for the next heartbeat. It is told once."""
+    """Contract of `tick`: the follower does not have to wait for the next heartbeat. It is notified once."""
     node = leader()
     node.core.propose(b"a")
     node.settle()
@@ -569,7 +569,7 @@ def test_an_idle_follower_learns_of_a_commit_at_the_next_tick() -> None:
 
 
 def test_a_commit_that_an_append_carried_needs_no_heartbeat() -> None:
-    """Contract of `tick`: only idle followers are told separately."""
+    """Contract of `tick`: only idle followers are notified separately."""
     node = leader()
     node.core.propose(b"a")
     node.settle()

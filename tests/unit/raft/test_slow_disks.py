@@ -39,7 +39,7 @@ def test_a_node_does_not_campaign_before_its_vote_is_durable() -> None:
 
 
 def test_a_node_whose_term_is_not_durable_gives_up_a_silent_leader() -> None:
-    """Clients learn that there is no leader, although this node can't campaign."""
+    """Clients see that there is no leader, although this node can't campaign."""
     node = follower([1])
     node.step(Heartbeat(2, 3, 1, 0, 1))
     node.take()

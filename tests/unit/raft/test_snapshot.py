@@ -166,7 +166,7 @@ def test_a_followers_word_ends_a_snapshot_as_well() -> None:
 
 
 def test_a_followers_word_that_leaves_a_gap_ends_nothing() -> None:
-    """Raft §7: it still lacks entries that were dropped."""
+    """Raft §7: the follower still needs compacted entries."""
     node = leader_without(5)
     node.settle()
     node.step(append_reply(node, 3, 3))
@@ -252,7 +252,7 @@ def test_a_leader_restores_nothing() -> None:
 
 
 def test_nobody_is_answered_where_no_leader_is_known() -> None:
-    """RaftCore.restore: the next leader will ask."""
+    """RaftCore.restore: the next leader will probe this node."""
     node = Node([1])
     assert node.core.restore(EntryId(1, 9), MEMBERS)
     assert node.take() == Ready(snapshot=EntryId(1, 9))
@@ -293,7 +293,7 @@ def test_a_late_report_of_a_write_before_the_snapshot_is_ignored() -> None:
     assert node.core.persisted_index == 9
 
 
-# --- a log behind a snapshot --------------------------------------------------------------------
+# --- a log after a snapshot ---------------------------------------------------------------------
 
 
 def restored() -> Node:
@@ -321,7 +321,7 @@ def test_entries_behind_a_gap_are_rejected() -> None:
 
 @pytest.mark.parametrize("term", [2, 3])
 def test_a_leader_that_contradicts_a_snapshot_is_not_answered(term: int) -> None:
-    """RaftCore.restore: a later leader made the snapshot. This node will hear from it."""
+    """RaftCore.restore: a later leader made the snapshot, and will contact this node."""
     node = restored()
     node.step(AppendEntries(term, 3 if term == 3 else 2, 1, 9, 1, 8, 3, entries_of(2, first=10)))
     assert node.settled_messages() == []
@@ -329,7 +329,7 @@ def test_a_leader_that_contradicts_a_snapshot_is_not_answered(term: int) -> None
 
 
 def test_a_restarted_node_does_not_know_whether_its_state_was_a_snapshot() -> None:
-    """So it ignores a leader that contradicts its state, until one has committed as many entries."""
+    """The node ignores a leader that contradicts its state, until a leader has committed that far."""
     contradiction = AppendEntries(2, 2, 1, 1, 1, 1, 3, entries_of(2, first=2))
     node = Node([1, 1], current_term=2, applied=2)
     node.step(contradiction)
@@ -383,7 +383,7 @@ def test_a_node_that_the_snapshot_does_not_name_knows_that_it_left() -> None:
 
 
 def test_a_node_without_a_state_keeps_no_more_entries_in_memory_than_others() -> None:
-    """Healing a large state takes long, and the node stores entries all that time."""
+    """Resyncing a large state is slow, and the node stores entries all that time."""
     node = follower([1], log_cache_bytes_max=0)
     node.core.stop_applying()
     term = node.core.current_term

@@ -115,7 +115,7 @@ def test_no_lease_is_trusted_once_the_target_was_told_in_this_term() -> None:
 
 
 def test_a_lease_is_trusted_while_the_target_catches_up() -> None:
-    """Thesis §3.10: the target was not told to campaign yet."""
+    """Thesis §3.10: TimeoutNow has not been sent yet."""
     node = leader()
     node.core.propose(b"a")
     transfer(node, 2)
@@ -123,7 +123,7 @@ def test_a_lease_is_trusted_while_the_target_catches_up() -> None:
 
 
 def test_the_target_campaigns_at_once_without_a_pre_vote() -> None:
-    """Thesis §3.10 and §4.2.3: the flag makes voters ignore that they hear from a leader."""
+    """Thesis §3.10 and §4.2.3: the flag makes voters bypass leader stickiness."""
     node = follower([1])
     node.step(TimeoutNow(1, 2, 1))
     assert node.core.role is CANDIDATE
@@ -173,7 +173,7 @@ def test_leadership_goes_to_another_voter_only() -> None:
 
 
 def test_a_later_transfer_takes_the_place_of_an_earlier_one() -> None:
-    """etcd: the newest request counts. Both targets may campaign, and one wins."""
+    """etcd: the latest request counts. Both targets may campaign, and one wins."""
     node = leader()
     transfer(node, 2)
     transfer(node, 3)
@@ -181,7 +181,7 @@ def test_a_later_transfer_takes_the_place_of_an_earlier_one() -> None:
 
 
 def test_a_leader_refuses_to_be_told_to_campaign() -> None:
-    """Raft Figure 3, Election Safety: the sender claims to lead the term that this node leads."""
+    """Raft Figure 3, Election Safety: the sender claims to be leader in this leader's own term."""
     node = leader()
     with pytest.raises(ProtocolError, match="sent a TimeoutNow to the leader of term 1"):
         node.step(TimeoutNow(1, 2, 1))

@@ -1,4 +1,4 @@
-"""An acknowledged write is on a majority of disks, and took effect once, after all that was read before."""
+"""An acknowledged write is durable on a quorum, and takes effect once, after everything read before it."""
 
 from __future__ import annotations
 

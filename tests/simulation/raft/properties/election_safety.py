@@ -12,7 +12,7 @@ from tests.simulation.raft.properties.property import Ledger, Property
 class ElectionSafety(Property):
     """Records the leader of each term, by its role and by messages that only a leader sends.
 
-    A node that leads a term, crashes and leads the same term again counts as another leader.
+    A node that becomes leader again in the same term after a crash counts as a second leader.
     """
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:

@@ -1,4 +1,4 @@
-"""A node never forgets its hard state (Raft Figure 2): one vote per term, and the term never decreases."""
+"""A node never loses its hard state (Raft Figure 2): one vote per term, and the term never decreases."""
 
 from __future__ import annotations
 

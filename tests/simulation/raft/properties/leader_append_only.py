@@ -13,7 +13,7 @@ from tests.simulation.raft.properties.property import Ledger, Property
 class LeaderAppendOnly(Property):
     """Between two checks of a leader in the same term, its written log has only grown.
 
-    A write is judged at the next check, when the role of the node at the time of the write is known.
+    A write is validated at the next check, when the role of the node at the time of the write is known.
     """
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:

@@ -13,7 +13,7 @@ from tests.simulation.raft.properties.property import Ledger, Property
 class LeaderCompleteness(Property):
     """Checks the last committed entry. Because of log matching this covers the earlier ones.
 
-    It is checked when a node starts to lead a term, and on all leaders when another entry is committed.
+    It is checked when a node becomes the leader, and on all leaders when another entry is committed.
     """
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:

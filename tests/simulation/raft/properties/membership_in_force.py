@@ -1,4 +1,4 @@
-"""A node uses the newest membership in its own log, or else that in its state (Raft §6, §7)."""
+"""A node uses the latest membership in its own log, or else that in its state (Raft §6, §7)."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class Ledger:
 
     def __init__(self, initial_members: Sequence[int]) -> None:
         self.entries: list[Entry] = []
-        #: The newest committed membership.
+        #: The latest committed membership.
         self.membership: Membership = initial_membership(initial_members)
         #: (index, payload) of all committed MEMBERSHIP entries.
         self._memberships: list[tuple[int, bytes]] = [(0, b"")]
@@ -41,7 +41,7 @@ class Ledger:
             self._memberships.append((entry.index, entry.payload))
 
     def membership_at(self, index: int) -> bytes:
-        """Return the payload of the newest MEMBERSHIP entry up to `index`, empty if there is none."""
+        """Return the payload of the latest MEMBERSHIP entry up to `index`, empty if there is none."""
         return next(payload for at, payload in reversed(self._memberships) if at <= index)
 
     @property

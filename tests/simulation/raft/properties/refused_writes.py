@@ -1,4 +1,4 @@
-"""A write that was refused as not done never takes effect, not even later."""
+"""A write that was rejected as not done never takes effect, not even later."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.raft.properties.property import Ledger, Property
 
 
 class RefusedWrites(Property):
-    """Records refused and applied payloads. No payload may be both."""
+    """Records rejected and applied payloads. No payload may be both."""
 
     def __init__(self, nodes: Sequence[Node], ledger: Ledger) -> None:
         super().__init__(nodes, ledger)

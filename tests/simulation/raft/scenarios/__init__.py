@@ -1,5 +1,5 @@
 """Scripted sequences of faults that random runs reach rarely.
 
-Each test runs on a `Stage`, which checks all safety properties after every step. So many tests need no
+Each test runs on a `Stage`, which checks all safety properties after every step, so many tests need no
 assertion of their own. The mutants in `tests/mutants/catalog/raft_*.py` show which bugs they detect.
 """

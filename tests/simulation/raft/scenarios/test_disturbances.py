@@ -31,10 +31,7 @@ def test_a_returning_follower_does_not_depose_the_leader() -> None:
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
-    """All nodes hear from the leader, which hears from none.
-
-    It must step down, or they wait for it forever.
-    """
+    """The leader can send but not receive. It must step down, or the followers wait forever."""
     stage = Stage()
     leader = stage.elect()
     stage.write(leader)
@@ -107,7 +104,7 @@ def test_a_leader_that_stays_busy_is_replaced() -> None:
 
 
 def test_an_isolated_busy_leader_is_replaced() -> None:
-    """It is replaced as quickly as an idle one."""
+    """A busy leader is replaced as quickly as an idle one."""
     stage = Stage()
     leader = stage.elect()
     leader.compute(4_000 * MILLISECOND)

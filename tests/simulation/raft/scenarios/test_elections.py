@@ -80,8 +80,8 @@ def test_a_candidate_requests_no_vote_before_its_own_is_durable() -> None:
 def test_the_target_of_a_failed_transfer_rejoins() -> None:
     """The target of a transfer campaigns, but its requests are lost, so it has a higher term than the leader.
 
-    It can't follow the leader because of its old term. The others ignore its requests while they hear from
-    the leader.
+    The target rejects the leader's older term, and the other nodes ignore its requests while they are in
+    contact with the leader.
     """
     stage = Stage()
     leader = stage.elect()
@@ -109,7 +109,7 @@ def test_a_leader_is_elected_on_very_slow_disks(node_count: int) -> None:
 def test_a_wiped_voter_does_not_vote_again() -> None:
     """A voter loses its directory after it has voted. It must not vote again.
 
-    Two nodes campaign in term 1. Both requests are on their way to the third node.
+    Two nodes campaign in term 1. Both requests are in flight to the third node.
     """
     stage = Stage()
     first, second, voter = stage.nodes
@@ -139,7 +139,7 @@ def _lose_directory(stage: Stage, node: Node) -> None:
 
 
 def test_the_group_continues_without_a_wiped_follower() -> None:
-    """A follower loses its directory while the leader knows its match index.
+    """A follower loses its directory while the leader still has its match index.
 
     The group continues without it.
     """

@@ -177,7 +177,7 @@ def _require_another_leader(stage: Stage, deposed: Node) -> None:
 
 
 def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
-    """A leader knows of its uncommitted removal and leads again. It must not count itself.
+    """A leader is reelected with its own uncommitted removal in its log. It must not count itself.
 
     1. The leader transfers leadership to the successor, which appends the membership without it. Only the old
        leader gets that entry.
@@ -215,7 +215,7 @@ def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
 
 
 def test_truncation_restores_the_previous_membership() -> None:
-    """Only the leader's disk has the joint membership, and the next leader cuts it from the log."""
+    """Only the leader's disk has the joint membership, and the next leader truncates it from the log."""
     stage = Stage(profile=one_entry_profile())
     cast = _begin_replacing(stage, lambda _: [])
     others = stage.others(cast.leader)
@@ -233,7 +233,7 @@ def test_a_change_by_a_new_leader_loses_no_committed_entry() -> None:
     """The bug in the thesis's one-step changes, which was found after its publication, with S1..S4 and S5.
 
     1. S1 makes S5 a voter. Only S1 and S5 have that entry.
-    2. S3 and S4 elect S2, which removes S1 at once. S2 and S3 have that entry, two of the three remaining
+    2. S3 and S4 elect S2, which removes S1 immediately. S2 and S3 have that entry, two of the three remaining
        voters.
     3. S4 and S5 elect S1, with three of five votes.
     """
@@ -248,7 +248,7 @@ def test_a_change_by_a_new_leader_loses_no_committed_entry() -> None:
     stage.deliver_appends_only_to(s3)
     stage.let_time_out(s2)
     stage.wait_until(lambda: stage.leader() is s2, "S2 is elected", within_ms=200)
-    stage.run_ms(150)  # it hears that the others are alive
+    stage.run_ms(150)  # until the other nodes have replied
     s2.receive(Change(RemoveMember(s1.node_id)))
     stage.run_ms(20)
     stage.ask(s2, WRITE)
@@ -265,7 +265,7 @@ def test_a_change_by_a_new_leader_loses_no_committed_entry() -> None:
 def test_back_to_back_changes_lose_no_committed_entry() -> None:
     """Two learners become voters directly after each other.
 
-    The voters except the leader hear of neither change.
+    Neither change reaches any voter other than the leader.
     """
     stage = Stage()
     leader = stage.elect()

@@ -1,8 +1,8 @@
 """Scenarios in which an old leader still answers reads while a new one may write.
 
-In most of them the leader's lease depends on one follower, the voter. The third node, the rival, hears
-nothing from the leader. The voter forgets its promise, so rival and voter form a majority and write. Then the
-old leader is read.
+In most of them the leader's lease depends on one follower, the voter. The third node, the rival, is
+partitioned from the leader. If the voter breaks its promise, rival and voter form a quorum and commit a
+write. The scenario then reads from the old leader.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _read_at_the_deposed(stage: Stage, leader: Node, rival: Node) -> None:
 
 
 def test_a_restarted_voter_does_not_vote_during_the_lease() -> None:
-    """The voter crashes right after it has acknowledged a round, and its vote is requested at once."""
+    """The voter crashes right after it has acknowledged a round, and its vote is requested immediately."""
     stage = Stage()
     leader, voter, rival = _stand_between(stage)
     voter.crash()
@@ -75,13 +75,13 @@ def _retime_followers(stage: Stage, timeout_ms: int, *, drift_percent: int = 5) 
 
 
 def test_the_leader_adapts_to_a_shorter_timeout_of_its_followers() -> None:
-    """Their timeout is even shorter than the time between the heartbeats that the leader is set to send."""
+    """The followers' timeout is even shorter than the leader's configured heartbeat interval."""
     stage = Stage()
     _read_once_replaced(stage, _retime_followers(stage, 50))
 
 
 def test_the_lease_allows_for_the_drift_setting_of_the_followers() -> None:
-    """Their clocks are fast, within their own setting but beyond the leader's."""
+    """The followers' clocks are fast, within their own setting but beyond the leader's."""
     stage = Stage()
     leader = _retime_followers(stage, ELECTION_TIMEOUT_MS, drift_percent=50)
     for node in stage.others(leader):
@@ -90,7 +90,7 @@ def test_the_lease_allows_for_the_drift_setting_of_the_followers() -> None:
 
 
 def test_a_restart_with_a_shorter_timeout_honors_the_lease() -> None:
-    """The leader is cut off before it learns of their new timeout."""
+    """The leader is partitioned before it receives the followers' new timeout."""
     stage = Stage()
     for node in stage.nodes:
         _restart_with_timeout(node, 4 * ELECTION_TIMEOUT_MS)
@@ -236,8 +236,8 @@ def test_a_read_that_arrives_during_a_pause_is_not_stale() -> None:
 def test_a_pause_does_not_shorten_the_promise_of_a_follower() -> None:
     """The voter is stopped after it has read the clock, and a heartbeat arrives meanwhile.
 
-    With the old reading, the voter would believe that it has heard from the leader before the stop, and its
-    promise would end too early.
+    With the stale reading, the voter would date the heartbeat before the pause, so its promise would expire
+    too early.
     """
     stage = Stage()
     leader = stage.elect()
@@ -268,9 +268,9 @@ def test_a_read_waits_until_committed_entries_are_applied() -> None:
 
 
 def test_a_new_leader_serves_no_read_before_its_first_commit() -> None:
-    """A new leader does not know yet what the old one has committed and acknowledged.
+    """A new leader's commit index is still behind the writes that its predecessor acknowledged.
 
-    Its own first entry is lost, so it can't find out.
+    Its first entry is lost, so the commit index cannot advance.
     """
     stage = Stage()
     leader = stage.elect()

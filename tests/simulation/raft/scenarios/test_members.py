@@ -59,7 +59,7 @@ def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
 
 
 def test_a_leader_can_remove_itself() -> None:
-    """The leader is removed. The next leader completes the change, and the old one learns of its removal."""
+    """The leader is removed. The next leader completes the change, and the old one is notified."""
     stage = Stage()
     leader = stage.elect()
     stage.write(leader)
@@ -69,7 +69,7 @@ def test_a_leader_can_remove_itself() -> None:
 
 
 def test_a_removed_follower_is_told_and_does_not_campaign() -> None:
-    """A follower is removed. It is told, and does not disturb the others afterwards."""
+    """A follower is removed. It is notified, and does not disturb the others afterward."""
     stage = Stage()
     leader = stage.elect()
     removed = stage.others(leader)[0]
@@ -128,7 +128,7 @@ def test_a_node_campaigns_until_its_removal_is_committed() -> None:
     leader.fsync_slowness = 1
     leader.start()
     assert leader.core is not None, "the leader runs"
-    assert leader.core.membership.is_joint, "it forgot the end of the change"
+    assert leader.core.membership.is_joint, "the final membership entry was lost"
     require_recovery(stage)
 
 
@@ -194,7 +194,7 @@ def _take_in_learners(stage: Stage, leader: Node) -> list[Node]:
 
 
 def test_a_sole_voter_leads_only_after_its_vote_is_durable() -> None:
-    """The only voter crashes before its vote is synced. It must not have led that term already."""
+    """The only voter crashes before its vote is synced. It must not have become leader yet."""
     stage = Stage(1)
     (node,) = stage.nodes
     node.fsync_slowness = 10_000

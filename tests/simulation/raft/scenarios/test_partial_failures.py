@@ -17,8 +17,8 @@ from tests.support.clock import MILLISECOND
 
 #: Long enough for the election timers of all nodes to fire several times.
 _LONG_MS = 12 * ELECTION_TIMEOUT_MS
-#: Followers miss a leader after one timeout and give it up after two. The first election can have split
-#: votes.
+#: Followers suspect the leader after one timeout and abandon it after two. The first election can end in a
+#: split vote.
 _REPLACED_MS_MAX = 6 * ELECTION_TIMEOUT_MS
 #: Time over which the rate of commits is measured.
 _MEASURED_MS = 1_000
@@ -46,7 +46,7 @@ def test_a_leader_stays_if_one_follower_is_mute() -> None:
 
 
 def test_a_deaf_leader_is_replaced() -> None:
-    """All links to the leader are cut, but not those from it. It has to step down by itself (thesis §6.2)."""
+    """Only the leader's inbound links are cut, so it must step down on its own (thesis §6.2)."""
     stage = Stage()
     leader = stage.elect()
     for follower in stage.others(leader):
@@ -73,7 +73,7 @@ def test_a_leader_at_the_end_of_a_chain_stays() -> None:
 
 
 def test_a_leader_in_the_middle_of_a_chain_stays() -> None:
-    """A - B - C: B leads, and the other two are not connected."""
+    """A - B - C: B is the leader, and the other two are not connected."""
     stage = Stage()
     leader = stage.elect()
     first, other = stage.others(leader)
@@ -82,7 +82,7 @@ def test_a_leader_in_the_middle_of_a_chain_stays() -> None:
 
 
 def test_a_leader_on_one_side_of_a_bridge_stays() -> None:
-    """{A, B} - C - {D, E}: A leads with B and C. D and E are connected only to each other and C."""
+    """{A, B} - C - {D, E}: leader A has a quorum with B and C. D and E reach only each other and C."""
     stage = Stage(5)
     leader = stage.elect()
     second, _, *far = stage.others(leader)
@@ -93,7 +93,7 @@ def test_a_leader_on_one_side_of_a_bridge_stays() -> None:
 def test_the_hub_of_a_star_becomes_the_leader() -> None:
     """All nodes are connected only to C.
 
-    A led before, and must give way to C, which alone can have a majority.
+    The previous leader A must yield to C, the only node that can reach a quorum.
     """
     stage = Stage(5)
     leader = stage.elect()
@@ -199,7 +199,7 @@ def _require_unmoved(stage: Stage, leader: Node) -> None:
 
 
 def _require_replaced(stage: Stage, former: Node) -> None:
-    """Require that another node leads soon, and stays the leader."""
+    """Require that another node soon becomes and remains the leader."""
     is_replaced = stage.run_until(lambda: _leads_another(stage, former), within_ms=_REPLACED_MS_MAX)
     assert is_replaced, f"node {former.node_id} can't lead, but no other node does"
     leader = stage.leader()

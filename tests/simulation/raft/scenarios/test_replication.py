@@ -13,7 +13,7 @@ from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 
 
 def _elect(stage: Stage, candidate: Node, may_append: Callable[[AppendEntries], bool]) -> None:
-    """Make only this node campaign, as soon as no promise prevents it, until it leads.
+    """Make only this node campaign, as soon as no promise prevents it, until it is elected.
 
     From then on, only AppendEntries that `may_append` accepts are delivered.
     """
@@ -91,7 +91,7 @@ def test_a_repeated_append_does_not_truncate_the_log() -> None:
 
 
 def test_the_rejection_of_an_append_of_an_earlier_term_is_harmless() -> None:
-    """A rejection of an old AppendEntries arrives when the same node leads again, in a later term.
+    """A rejection of an old AppendEntries arrives when the same node is leader again in a later term.
 
     The rejection has the later term, and names the index that the leader probes now: it has crashed and lost
     its later entries.
@@ -174,7 +174,7 @@ def test_an_entry_that_the_leader_never_wrote_can_be_replaced() -> None:
 
 
 def test_a_follower_acknowledges_only_synced_entries() -> None:
-    """The only connected follower has a slow disk. An acknowledgement has to wait for it."""
+    """The only connected follower has a slow disk. An acknowledgment has to wait for it."""
     stage = Stage()
     leader = stage.elect()
     follower, third = stage.others(leader)
@@ -185,7 +185,7 @@ def test_a_follower_acknowledges_only_synced_entries() -> None:
 
 
 def test_the_sync_of_a_truncated_write_makes_nothing_durable() -> None:
-    """The report of a sync arrives after its entry was cut and restored (ABA).
+    """A sync completes after its entry was truncated and restored (ABA).
 
     1. Entry 1/n is written at the follower. Its sync takes long.
     2. A leader of term 2 replaces it by 2/n.

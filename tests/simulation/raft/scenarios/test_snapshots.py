@@ -70,7 +70,7 @@ def test_entries_that_follow_a_snapshot_are_kept() -> None:
 
     1. Two entries are on the disks of leader and follower. The follower's first reply arrives, so the leader
        commits and applies the first entry, and makes a snapshot.
-    2. The second reply arrives, and the second write is acknowledged. The follower knows of no commit.
+    2. The second reply arrives, and the second write is acknowledged. The follower has seen no commit.
     """
     stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
@@ -101,12 +101,12 @@ def test_entries_that_follow_a_snapshot_are_kept() -> None:
 
 
 def test_an_outdated_leader_cannot_overrule_a_snapshot() -> None:
-    """A snapshot contains an entry of a leader whose term its receiver never heard of (Raft Figure 8, (c)).
+    """A snapshot contains an entry committed in a term that the receiver has not seen (Raft Figure 8c).
 
     Index n has an entry of term 1 on S1 and S2. S3 is the third node of their majority.
 
-    1. S5 leads term 2 and has another entry at n, which the follower gets. The next entries are on their way.
-    2. S1 leads term 3 and commits n of term 1 by an own entry after it. S2's state ends with n.
+    1. S5 wins term 2 and has another entry at n, which the follower gets. The next entries are in flight.
+    2. S1 wins term 3 and commits n of term 1 with a later entry of its own. S2's state ends with n.
     3. The follower, still in term 2, gets that state, and then the delayed entries.
     """
     _bring_a_snapshot_of_a_later_term(restarts=False)
@@ -186,7 +186,7 @@ def _lead_alone(stage: Stage, leader: Node, follower: Node) -> list[AppendEntrie
 def test_an_append_of_compacted_entries_does_not_truncate_the_log() -> None:
     """An AppendEntries arrives again whose entries the follower has dropped.
 
-    Later entries must not be cut.
+    Later entries must not be truncated.
     """
     stage = Stage(profile=_no_cache_profile())
     leader = stage.elect()
@@ -257,7 +257,7 @@ def _crash_at(point: StopPoint) -> None:
     follower = _fall_behind(stage, leader)
     third = stage.others(leader, follower)[0]
     stage.run_ms(2 * ELECTION_TIMEOUT_MS)
-    # The snapshot has entries of a later term. The follower hears of that term right before it.
+    # The snapshot has entries of a later term. The follower sees that term right before it.
     leader.crash()
     stage.network.heal()
     stage.separate([follower], [third])

@@ -18,8 +18,8 @@ def main() -> int:
     """Parse the command line and run. Return 1 if a file differs or can't be played."""
     parser = argparse.ArgumentParser(prog="python -m tests.unit.raft.scenarios", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--rewrite", action="store_true", help="write the transcripts anew")
-    parser.add_argument("files", nargs="*", type=Path, help="only these")
+    parser.add_argument("--rewrite", action="store_true", help="regenerate the transcripts")
+    parser.add_argument("files", nargs="*", type=Path, help="scenario files (default: all)")
     arguments = parser.parse_args()
     failures = 0
     for path in [file.resolve() for file in arguments.files] or scenario_files():

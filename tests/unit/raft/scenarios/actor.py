@@ -1,6 +1,6 @@
-"""A node of an `interaction` scenario: a core with a disk and a state machine. It describes what it does.
+"""A node of an `interaction` scenario: a core with a disk and a state machine. Records a transcript.
 
-A `crash` loses everything that was not synced. Applied entries count as durable at once.
+A `crash` loses everything that was not synced. Applied entries count as durable immediately.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Actor:
     # --- life -----------------------------------------------------------------------------------
 
     def start(self, now_ns: int) -> None:
-        """Start with what is durable."""
+        """Start the core from its durable state."""
         assert self.core is None, f"node {self.node_id} runs"
         self.core = RaftCore(
             self.config,
@@ -100,7 +100,7 @@ class Actor:
     # --- Readys ---------------------------------------------------------------------------------
 
     def iterate(self, lines: list[str]) -> list[Message]:
-        """Carry out one Ready and describe it. Return the messages to send."""
+        """Process one Ready and describe it. Return the messages to send."""
         ready = self.running.ready()
         lines += self._ready_words(ready)
         for _ in self._driver.process_ready(ready):
@@ -125,7 +125,7 @@ class Actor:
     def compact(self, index: int) -> None:
         """Drop applied entries from the log."""
         assert index <= self.state.entry_id.index, f"entry {index} isn't applied"
-        assert not self._syncs, "what is on its way to the disk is synced first"
+        assert not self._syncs, "pending writes must be synced first"
         self.log.compact(index)
         self.log.sync()
 

@@ -192,7 +192,7 @@ class InteractionPlayer:
                 self._deliver(msg)
             if not is_moving:
                 return
-        raise ScriptError("it never comes to rest")
+        raise ScriptError("the group does not settle")
 
     def _play_settle(self, words: list[str]) -> None:
         self._play_stabilize(words)
@@ -203,7 +203,7 @@ class InteractionPlayer:
             if not any(actor.running.has_ready() for actor in leaders):
                 return
             self._play_stabilize(words)
-        raise ScriptError("it never comes to rest")
+        raise ScriptError("the group does not settle")
 
     def _play_deliver(self, words: list[str]) -> None:
         for msg in self._chosen(words):
@@ -238,7 +238,7 @@ class InteractionPlayer:
     def _chosen(self, words: list[str]) -> list[Message]:
         chosen = self._network.take(Selector(words))
         if not chosen:
-            raise ScriptError("no such message is on its way")
+            raise ScriptError("no such message is in flight")
         return chosen
 
     def _iterate(self, actor: Actor) -> None:

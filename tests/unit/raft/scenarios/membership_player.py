@@ -56,7 +56,7 @@ class MembershipPlayer:
         return self._show(membership)
 
     def _show(self, membership: Membership) -> list[str]:
-        assert decode_membership(encode_membership(membership)) == membership, "its bytes say something else"
+        assert decode_membership(encode_membership(membership)) == membership, "round trip failed"
         self._membership = membership
         lines = [f"{membership_words(membership)}; newest id {membership.newest_id}"]
         lines += [

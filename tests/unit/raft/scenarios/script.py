@@ -54,7 +54,7 @@ def parse_script(text: str) -> list[Step]:
         elif not line or line.startswith(_COMMENT):
             preface.append(line)
         else:
-            raise ScriptError(f"line {number} is no comment, no command and no transcript: {line!r}")
+            raise ScriptError(f"line {number} is not a comment, command or transcript: {line!r}")
     if preface:
         steps.append(Step(preface, ""))
     return steps

@@ -7,7 +7,7 @@ from tests.unit.raft.scenarios.actor import Actor
 
 
 def status_words(status: RaftStatus) -> list[str]:
-    """Return a line for the node. If it leads, add a line for each follower."""
+    """Return a line for the node. For a leader, add a line for each follower."""
     role = status.role.name.lower().replace("_", "-")
     if status.role is Role.FOLLOWER:
         role += f" of {status.leader_id or 'nobody'}"
