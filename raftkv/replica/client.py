@@ -42,7 +42,7 @@ class Commands(ABC, Generic[S]):
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command on the leader, and return its result once its changes are durable on a quorum.
 
-        `command` is a `@command` method, such as `Bank.deposit`, and receives the remaining arguments.
+        `command` is a `@command` method of the state class, and receives the remaining arguments.
         Use `asyncio.timeout` to set a timeout, but note that a canceled call may still take effect.
 
         Raises:
@@ -287,7 +287,7 @@ class Blocking(Generic[S]):
         self._thread().close()
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a command and block until it completes. Returns and raises the same as `Replica.apply`."""
+        """Run a command and block until it completes. Otherwise the same as the asynchronous `apply`."""
         return self._run(lambda target: target.apply(command, *args, **kwargs))
 
     def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -295,7 +295,7 @@ class Blocking(Generic[S]):
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, retention: timedelta = _RETENTION) -> BlockingOnce[S]:
-        """Return an object whose blocking `apply` takes effect at most once for `key`; see `Replica.once`."""
+        """Return an object whose blocking `apply` takes effect at most once for this idempotency key."""
         return BlockingOnce(self, key, retention)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:

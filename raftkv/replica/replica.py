@@ -312,7 +312,7 @@ class ByteReplica(ClusterMember):
         """Apply a command on all replicas, and return its result once the command is durable on a quorum.
 
         A result of None is returned as `b""`. Raises NotDone, OutcomeUnknown and ValueError in the same cases
-        as `Replica.apply`, and TypeError if the command is not bytes.
+        as `apply` on a `Replica`, and TypeError if the command is not bytes.
         """
         if not isinstance(command, bytes):
             raise TypeError(f"command must be bytes, not {type(command).__name__}")
