@@ -146,11 +146,11 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         {"ImportBlocksWrites": 5, "Degraded": 60},
     ),
     "a follower has missed the end of an import": (lambda node_id, _: {"raftkv_importing": node_id == 3}, {}),
-    "damage that heals": (
+    "corruption that is resynced": (
         lambda _id, minutes: {'raftkv_member_corrupt{member="3"}': minutes == 0},
         {"StateCorrupted": 0},
     ),
-    "damage that no leader reports": (lambda _id, _: {"raftkv_state_corrupt": 1}, {"StateCorrupted": 0}),
+    "corruption that no leader reports": (lambda _id, _: {"raftkv_state_corrupt": 1}, {"StateCorrupted": 0}),
     "replaced node": (lambda _id, _: {REPLACED: FAULT_MINUTE * 60}, {"NodeReplaced": 0}),
     "added node": (lambda _id, _: {REPLACED: 0}, {}),
     "one slower disk": (lambda node_id, _: {"raftkv_disk_slow": node_id == 3}, {"DiskSlow": 5}),
@@ -178,7 +178,7 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda _id, minutes: {"raftkv_disk_free_bytes": (15 - minutes / 10) * GB},
         {"DiskFillingUp": 10},
     ),
-    "no room to compact": (
+    "no space to compact": (
         lambda _id, _: {"raftkv_disk_free_min_bytes": 21 * GB},
         {"DiskFillingUp": 10},
     ),
@@ -200,7 +200,7 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         {"BackupTooOld": DAY_MINUTES + 121},
     ),
     "broken backup": (lambda node_id, _: {"raftkv_backup_failing": node_id != 3}, {"BackupFailing": 1}),
-    "backup heals": (lambda _id, minutes: {"raftkv_backup_failing": minutes == 0}, {}),
+    "backup recovers": (lambda _id, minutes: {"raftkv_backup_failing": minutes == 0}, {}),
     "agent stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLagging": 5}),
     "agent stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLagging": 5}),
     "agent does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),

@@ -10,7 +10,7 @@ The language of a fenced block decides what happens to it:
 
 Any other block needs one of these comments in the line before it:
 
-    <!-- tested by tests/FOLDER/test_NAME.py -->     that test runs the block, or takes the same steps
+    <!-- tested by tests/DIR/test_NAME.py -->        that test runs the block, or takes the same steps
     <!-- not run: REASON -->
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.

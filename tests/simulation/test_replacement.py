@@ -258,7 +258,7 @@ async def test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones(simulatio
         await cluster.wipe(number)
     await cluster.heal()
     await asyncio.sleep(REJOIN_SECONDS)
-    assert [replica.id for replica in cluster] == [None] * 3, "a second cluster is formed"
+    assert [replica.id for replica in cluster] == [None] * 3, "a second cluster formed"
     assert files_of(cluster, victim) == files
     for number in cluster.ids:
         await cluster.wipe(number)
@@ -422,7 +422,7 @@ async def test_a_fourth_rejoin_in_a_day_is_refused(simulation: Simulation) -> No
         await cluster.restart(victim)
         node_id = await rejoined(cluster, victim, node_id)
     await corrupt_log(cluster, victim)
-    assert "its disk may be failing" in await refusal_at_start(cluster, victim), "repairs never end"
+    assert "its disk may be failing" in await refusal_at_start(cluster, victim), "rejoins never end"
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
     next_day_ms = salvage.rejoins_ms[0] + 24 * 3600 * 1000

@@ -68,7 +68,7 @@ MUTANTS = (
         "answer_from_another_address_counts",
         returning(bootstrap, "_is_from_elsewhere", False),
         killed_by=f"{_TESTS}::test_stale_names_do_not_lead_a_node_into_another_cluster",
-        failure="AssertionError: x has heard of the wrong cluster",
+        failure="AssertionError: x recorded the wrong cluster",
     ),
     Mutant(
         "dial_for_another_address_counts",
@@ -80,7 +80,7 @@ MUTANTS = (
             ),
         ),
         killed_by=f"{_TESTS}::test_stale_names_do_not_lead_a_node_into_another_cluster",
-        failure="AssertionError: x has heard of the wrong cluster",
+        failure="AssertionError: x recorded the wrong cluster",
     ),
     Mutant(
         "peer_may_announce_any_address",

@@ -35,7 +35,7 @@ MUTANTS = (
         "rejoin_only_empties_the_directory",
         replaced(node.Node, "_rejoin", _empty_the_directory),
         killed_by=f"{_TESTS}::test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones",
-        failure="AssertionError: a second cluster is formed",
+        failure="AssertionError: a second cluster formed",
     ),
     Mutant(
         "old_nonce_is_reused",
@@ -101,7 +101,7 @@ MUTANTS = (
         "fourth_rejoin_in_a_day_is_allowed",
         replaced(rejoin, "_REJOINS_MAX", 4),
         killed_by=f"{_TESTS}::test_a_fourth_rejoin_in_a_day_is_refused",
-        failure="AssertionError: repairs never end",
+        failure="AssertionError: rejoins never end",
     ),
     Mutant(
         "state_machine_is_not_reset",

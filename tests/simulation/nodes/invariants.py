@@ -57,8 +57,8 @@ class Invariants:
             assert first is machine, f"election safety: {first} and {machine} lead in term {term}"
             index = self._commit_index
             if term < self._commit_term:
-                assert not core.lease_is_valid(machine.clock.now_ns()), f"{machine} has an outdated lease"
+                assert not core.lease_is_valid(machine.clock.now_ns()), f"{machine} has a stale lease"
             elif index > log.commit_index:
                 assert log.has_entry(index=index, term=self._terms[index]), (
-                    f"leader completeness: {machine} lacks the committed entry {index}"
+                    f"leader completeness: {machine} is missing committed entry {index}"
                 )

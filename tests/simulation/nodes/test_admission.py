@@ -498,7 +498,7 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World)
     world.network.names |= {lost.name: x.ip, "y": leader.ip}
     x.start()
     await asyncio.sleep(QUIET_SECONDS)
-    assert not x.identity.seen_cluster_id, "x has heard of the wrong cluster"
+    assert not x.identity.seen_cluster_id, "x recorded the wrong cluster"
     assert world.logged(text=f"that node announces '{leader.name}:17001'")
     world.network.names["y"] = y.ip
     y.start()

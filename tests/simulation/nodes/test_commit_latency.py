@@ -70,7 +70,7 @@ async def test_a_slow_fsync_at_the_leader_stalls_no_read(world: World) -> None:
     assert world.now - began < 0.1
 
     assert await reply_of(writer) == b"OK"
-    assert not leader.is_leader, "a disk that keeps hanging costs the leadership"
+    assert not leader.is_leader, "a leader with a hung disk must step down"
     assert await follower.call("GET", "key") == b"new"
 
 

@@ -63,7 +63,7 @@ async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World
     wire = await leader.connect()
     wire.send([("SET", "large", world.random.randbytes(1 << 20))])
     await world.until(lambda: leader.engine.group.core.uncommitted_bytes >= 1 << 20, "the queue is full")
-    await world.until(lambda: follower.is_leader, "the follower leads", seconds=5)
+    await world.until(lambda: follower.is_leader, "the follower is the leader", seconds=5)
     await world.write(follower)
 
 

@@ -110,5 +110,5 @@ def test_drift_beyond_the_documented_bound_breaks_an_invariant() -> None:
         await world.write(await world.leader(others))
         await leader.call("PING")
 
-    with pytest.raises(AssertionError, match="outdated lease"):
+    with pytest.raises(AssertionError, match="stale lease"):
         simulate(play)

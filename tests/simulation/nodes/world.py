@@ -244,7 +244,7 @@ class World:
         """Wait until one of these machines is an active leader, and return the one with the highest term."""
         leaders = await self.until(
             lambda: [each for each in group if each.is_leader and each.engine.group.is_serving],
-            f"one of {group} leads",
+            f"one of {group} is the leader",
         )
         return max(leaders, key=lambda each: each.engine.group.core.current_term)
 

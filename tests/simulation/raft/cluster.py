@@ -187,7 +187,7 @@ class Cluster:
         if core is not None and core.role is LEADER and core.current_term not in self._terms_led:
             self._terms_led.add(core.current_term)
             self.tally.leaderships += 1
-            self.trace(f"n{node.node_id} leads term {core.current_term}")
+            self.trace(f"n{node.node_id} won term {core.current_term}")
         for each in self._properties:
             each.on_stepped(node)
 

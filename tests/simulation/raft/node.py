@@ -192,7 +192,7 @@ class Node:
         """Continue after a pause."""
         assert self.process is not None, "only a living process is paused"
         self.is_paused = False
-        self._observer.on_event(self.node_id, "goes on")
+        self._observer.on_event(self.node_id, "resumes")
         self.process.writer.go_on()
         if self._iteration is not None:
             self._continue_iteration()

@@ -47,4 +47,4 @@ class LeaderCompleteness(Property):
             has_it = node.state.applied.index >= committed.index  # dropped entries are in the state
         else:
             has_it = log.last_index >= committed.index and log.entry_at(committed.index) == committed
-        self.require(has_it, f"node {node.node_id} leads term {core.current_term} without {committed}")
+        self.require(has_it, f"node {node.node_id} won term {core.current_term} without {committed}")

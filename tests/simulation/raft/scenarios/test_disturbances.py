@@ -100,7 +100,9 @@ def test_a_leader_that_stays_busy_is_replaced() -> None:
     stage = Stage()
     leader = stage.elect()
     leader.compute(1_000_000 * MILLISECOND)
-    stage.require(lambda: stage.leader() in stage.others(leader), "another node leads", within_ms=6_000)
+    stage.require(
+        lambda: stage.leader() in stage.others(leader), "another node is the leader", within_ms=6_000
+    )
 
 
 def test_an_isolated_busy_leader_is_replaced() -> None:
@@ -110,4 +112,4 @@ def test_an_isolated_busy_leader_is_replaced() -> None:
     leader.compute(4_000 * MILLISECOND)
     stage.run_ms(1_000)
     stage.separate([leader], stage.others(leader))
-    stage.require(lambda: stage.leader() in stage.others(leader), "another node leads")
+    stage.require(lambda: stage.leader() in stage.others(leader), "another node is the leader")

@@ -209,7 +209,7 @@ def test_a_leader_that_is_not_a_voter_does_not_count_itself() -> None:
     )
     stage.run_ms(ELECTION_TIMEOUT_MS + 20)
     stage.let_time_out(leader)
-    stage.wait_until(lambda: stage.leader() is leader, "the old leader leads again", within_ms=200)
+    stage.wait_until(lambda: stage.leader() is leader, "the old leader is reelected", within_ms=200)
     stage.ask(leader, WRITE)
     stage.run_ms(20)
 

@@ -202,4 +202,4 @@ def test_a_sole_voter_leads_only_after_its_vote_is_durable() -> None:
     node.crash(kept_count=0)
     node.fsync_slowness = 1
     node.start()
-    stage.wait_until(stage.is_served, "it leads in the end")
+    stage.wait_until(stage.is_served, "it is eventually elected")

@@ -164,9 +164,9 @@ def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     assert leader.core is not None, "it runs"
     leader.core.set_health(NEVER_CAMPAIGNS)
     leader.core.transfer_leadership(leader.core.choose_successor(leader.core.peers), leader.clock.now_ns())
-    assert stage.run_until(lambda: _leads_another(stage, leader), within_ms=50), "its successor leads soon"
+    assert stage.run_until(lambda: _leads_another(stage, leader), within_ms=50), "its successor is elected"
     successor = stage.leader()
-    assert successor is not None, "it leads"
+    assert successor is not None, "it is the leader"
     stage.write(successor)
     leader.fsync_slowness = 1
     stage.run_ms(2_000)  # until the slow fsync has ended
@@ -192,7 +192,7 @@ def _require_unmoved(stage: Stage, leader: Node) -> None:
     for _ in range(4):
         stage.run_ms(_LONG_MS // 4)
         stage.write(leader)
-    assert stage.leader() is leader, f"node {leader.node_id} still leads"
+    assert stage.leader() is leader, f"node {leader.node_id} is still the leader"
     assert leader.core.current_term == term, "the term is the same"
     stage.network.heal()
     require_recovery(stage)

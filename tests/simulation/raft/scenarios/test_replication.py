@@ -167,7 +167,7 @@ def test_an_entry_that_the_leader_never_wrote_can_be_replaced() -> None:
     stage.network.lets_through = lambda message: (
         not isinstance(message, RequestVote) or message.sender == leader.node_id
     )
-    stage.wait_until(stage.is_served, "the old leader leads again", within_ms=10_000)
+    stage.wait_until(stage.is_served, "the old leader is reelected", within_ms=10_000)
     stage.write(leader)
     stage.network.heal()
     require_recovery(stage)

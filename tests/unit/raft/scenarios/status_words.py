@@ -19,8 +19,8 @@ def status_words(status: RaftStatus) -> list[str]:
     if status.role is not LEADER:
         return lines
     for peer in status.peers:
-        heard = "never heard" if peer.heard_ms_ago is None else f"heard {peer.heard_ms_ago} ms ago"
-        kind = "" if peer.is_voter else ", no voter"
+        heard = "no contact" if peer.heard_ms_ago is None else f"contact {peer.heard_ms_ago} ms ago"
+        kind = "" if peer.is_voter else ", non-voter"
         lines.append(
             f"   {peer.node_id}: {peer.state}, has {peer.match_index}, next {peer.next_index}, {heard}{kind}"
         )

@@ -110,7 +110,7 @@ def _content(msg: Message) -> str:
         case Heartbeat():
             return f"heartbeat, commit {msg.leader_commit}, round {msg.round}"
         case HeartbeatReply():
-            return f"heard round {msg.round}"
+            return f"ack round {msg.round}"
         case TimeoutNow():
             return "campaign now"
         case TransferRequest():
