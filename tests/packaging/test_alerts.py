@@ -278,7 +278,7 @@ def test_a_fault_causes_its_alerts_in_time_and_no_others(name: str, tmp_path: Pa
 
 @pytest.mark.parametrize("name", FAULTS | SHARD_FAULTS)
 @pytest.mark.release
-def test_a_healthy_shard_hides_no_fault_of_another_one(name: str, tmp_path: Path) -> None:
+def test_a_healthy_shard_does_not_mask_a_fault_in_another_shard(name: str, tmp_path: Path) -> None:
     fault, due = (FAULTS | SHARD_FAULTS)[name]
     check_alerts(two_shards(fault), due, tmp_path, shard="2")
 

@@ -37,7 +37,7 @@ def wait_for_listed(shell: Shell, pattern: str) -> str:
 
 
 @pytest.mark.needs_tool("redis-cli")
-def test_deleted_keys_and_a_lost_cluster_come_back(tmp_path: Path) -> None:
+def test_deleted_keys_and_a_lost_cluster_are_restored(tmp_path: Path) -> None:
     follow, verify, mistake, *bring_back = examples_of(BACKUPS_PAGE, *RUN_LANGUAGES)
     restore, restart, read, last_entry = examples_of(RECOVERY_PAGE, *RUN_LANGUAGES)
     with contextlib.ExitStack() as stack:

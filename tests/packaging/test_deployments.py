@@ -77,7 +77,7 @@ def wait_until_ready(site: Site, http_ports: Mapping[str, int], path: str = "/re
     wait_until(are_ready, f"{path} of all nodes")
 
 
-def logged_in(site: Site, name: str, port: int) -> Wire:
+def authenticated_wire(site: Site, name: str, port: int) -> Wire:
     """Return a connection, after checking that it needs the password."""
     wire = Wire(port, host=site.addresses[name])
     assert error_prefix(wire.call("GET", "key")) == "NOAUTH"
@@ -87,7 +87,7 @@ def logged_in(site: Site, name: str, port: int) -> Wire:
 
 def check_cluster(site: Site, ports: Mapping[str, int], announced: Mapping[str, str]) -> None:
     """One node accepts a write. The others redirect to its announced address, and have the value."""
-    wires = {name: logged_in(site, name, port) for name, port in ports.items()}
+    wires = {name: authenticated_wire(site, name, port) for name, port in ports.items()}
 
     def leader_of_all() -> str | None:
         replies = {name: wire.call("SET", "key", "value") for name, wire in wires.items()}
@@ -118,7 +118,7 @@ def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[st
 
     name = wait_until(named_by_all, "the same master at all Sentinel ports")
     assert name is not None, "a true value is not None"
-    with logged_in(site, name, standalone[name][1]) as wire:
+    with authenticated_wire(site, name, standalone[name][1]) as wire:
         assert wire.call("GET", "key") == b"value"
 
 
@@ -128,7 +128,7 @@ def add_backup_user(site: Site, name: str, port: int) -> None:
         r"ACL SETUSER backup (.*) \| redis-cli", (CHECKOUT / "docs/operate/systemd.md").read_text()
     )
     words = shlex.split(re.sub(r"\$\(.*?\)", BACKUP_PASSWORD, rules))
-    with logged_in(site, name, port) as wire:
+    with authenticated_wire(site, name, port) as wire:
         assert wire.call("ACL", "SETUSER", "backup", *words) == b"OK"
         assert wire.call("AUTH", "backup", BACKUP_PASSWORD) == b"OK"
         for command in (("GET", "key"), ("FLUSHALL",), ("RAFT", "DIGEST")):
@@ -153,10 +153,10 @@ def check_two_shards(site: Site, first: tuple[str, int], second: Mapping[str, in
     move = replace(tool, command=[*tool.command, "move", str(slot), "--to", "2"])
     wait_until(lambda: site.run(name, move) == 0, "a move to shard 2")
     redirects = {f"MOVED {slot} {host}:{its_port}" for host, its_port in second.items()}
-    with logged_in(site, name, port) as wire:
+    with authenticated_wire(site, name, port) as wire:
         wait_until(lambda: str(wire.call("GET", "key")) in redirects, "a redirection to shard 2")
     for host, its_port in second.items():
-        with logged_in(site, host, its_port) as wire:
+        with authenticated_wire(site, host, its_port) as wire:
             assert wire.call("READONLY") == b"OK"
             wait_until(lambda: wire.call("GET", "key") == b"value", f"the key at {host}")
 
@@ -330,7 +330,7 @@ def test_image_serves_with_only_a_password(request: pytest.FixtureRequest, tmp_p
     assert site.run("node", image(None, {})) == 2
     site.start("node", image(["--requirepass", PASSWORD], {}))
     wait_until_ready(site, {"node": 8001})
-    with logged_in(site, "node", 6379) as wire:
+    with authenticated_wire(site, "node", 6379) as wire:
         assert wire.call("SET", "key", "value") == b"OK"
     assert site.run("node", image(["status"], {"RAFTKV_PASSWORD": PASSWORD})) == 0
     assert site.stop("node") == 0
@@ -555,7 +555,7 @@ def test_chart_has_the_version_of_the_release() -> None:
     ("value", "complaint"),
     [("image=", "image is required"), ("replica=5", "replica"), ("settings.port=1", "remove settings.port")],
 )
-def test_chart_refuses_wrong_values(value: str, complaint: str) -> None:
+def test_chart_rejects_wrong_values(value: str, complaint: str) -> None:
     with pytest.raises(AssertionError, match=complaint):
         rendered(value)
 
@@ -714,7 +714,7 @@ def test_the_same_values_restore_only_once(
         for pod in started:
             release.start(pod)
         assert release.run_job("Job", "raftkv-setup") == 0
-        with logged_in(release.site, f"raftkv-1.{DOMAIN}", 6379) as wire:
+        with authenticated_wire(release.site, f"raftkv-1.{DOMAIN}", 6379) as wire:
             return wire.call("INCR", "starts")
 
     assert release.maybe_upgrade()

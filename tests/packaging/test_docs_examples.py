@@ -126,7 +126,7 @@ def test_configurations_are_valid(page: Path) -> None:
         ("python", "raise SystemExit(1)\n"),
     ],
 )
-def test_wrong_example_is_noticed(shell: Shell, language: str, code: str) -> None:
+def test_wrong_example_is_detected(shell: Shell, language: str, code: str) -> None:
     with pytest.raises(AssertionError):
         shell.check(Block("", language, code))
 
@@ -134,6 +134,6 @@ def test_wrong_example_is_noticed(shell: Shell, language: str, code: str) -> Non
 @pytest.mark.parametrize(
     "start", ["```", "```js", "<!-- tested by tests/none.py -->\n```sh", "<!-- x -->\n```sh"]
 )
-def test_block_that_nothing_runs_is_noticed(start: str) -> None:
+def test_block_that_nothing_runs_is_detected(start: str) -> None:
     (block,) = blocks_of(f"{start}\ncode\n```\n")
     assert not is_accounted_for(block)

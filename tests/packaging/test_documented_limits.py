@@ -56,7 +56,7 @@ def test_page_has_the_defaults_of_the_settings(name: str) -> None:
     assert stated == [(key, getattr(config, key)) for key, _ in stated]
 
 
-def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
+def test_memory_table_has_the_sizes_of_small_and_large_nodes() -> None:
     page = (ROOT / "docs/reference/resources.md").read_text(encoding="utf-8")
     rows = re.findall(rf"^\| `(\w+)`[^|]*\|[^|]*\| {NUMBER} \| {NUMBER} \|", page, re.M)
     assert rows
@@ -65,7 +65,7 @@ def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
         assert value_of(large) == getattr(ServerConfig(memory=8 << 30), key)
 
 
-def test_other_number_and_other_words_are_noticed() -> None:
+def test_changed_number_or_wording_is_detected() -> None:
     """Line breaks do not matter."""
     phrase = "at most {server.core.keyspace.slots: SLOT_COUNT} of slots"
     assert differences("at most\n  16 KB of slots", phrase) == []

@@ -160,7 +160,7 @@ def test_the_bank_keeps_its_money_when_the_leader_is_killed(start: Start) -> Non
     assert [killed.ask(b"balance ann"), killed.ask(b"balance bob")] == ["ann has 70", "bob has 30"]
 
 
-def test_the_bank_survives_nonsense_and_logs_nothing(start: Start) -> None:
+def test_the_bank_survives_invalid_input_and_logs_nothing(start: Start) -> None:
     one, two, three = start("bank.py", is_quiet=True).terminals
     for terminal in (one, two, three):
         terminal.skip_to(bank.HELP)
@@ -189,7 +189,7 @@ def test_the_bank_survives_nonsense_and_logs_nothing(start: Start) -> None:
     assert [one.log, two.log, three.log] == ["", "", ""]
 
 
-def test_the_bank_reads_a_file_and_explains_a_wrong_start(start: Start, tmp_path: Path) -> None:
+def test_the_bank_reads_a_file_and_explains_startup_errors(start: Start, tmp_path: Path) -> None:
     example = start("bank.py")
     example.leader()
     one = example.terminals[0]
@@ -226,7 +226,7 @@ def test_the_auction_shows_bids_and_the_end_of_a_sale_everywhere(start: Start) -
     assert killed.end_with(CTRL_D) == 0
 
 
-def test_the_store_does_a_repeated_request_once_across_leaders(start: Start) -> None:
+def test_the_store_applies_a_retried_request_once_across_leaders(start: Start) -> None:
     example = start("kv_http.py")
 
     def request(to: Terminal, line: str, body: bytes = b"", *, user: str = "") -> tuple[int, bytes]:
@@ -319,7 +319,7 @@ def test_no_job_is_lost_or_planned_twice_when_the_leader_and_a_worker_are_killed
     assert killed.end_with(CTRL_C) == 0
 
 
-def test_a_job_is_leased_to_one_worker_and_only_its_newest_attempt_counts() -> None:
+def test_a_job_is_leased_to_one_worker_and_only_its_latest_attempt_counts() -> None:
     state, now = jobs.Jobs(), datetime(2030, 1, 1, tzinfo=UTC)
     with at(now):
         state.plan()

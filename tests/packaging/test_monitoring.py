@@ -119,7 +119,7 @@ def wait_for_data(ask: Callable[[str], Any], panels: list[Any]) -> None:
 
 
 @pytest.mark.needs_tool("prometheus")
-def test_prometheus_logs_in_and_has_data_for_each_query_of_the_dashboard(tmp_path: Path) -> None:
+def test_prometheus_authenticates_and_has_data_for_each_dashboard_query(tmp_path: Path) -> None:
     with Cluster(tmp_path / "nodes", with_http=True) as cluster:
         leader = cluster.start_and_wait()
         assert leader.ask("SET", "a", 1) == b"OK"

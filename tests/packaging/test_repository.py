@@ -43,7 +43,7 @@ def test_the_workflows_pass_actionlint() -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
-def test_every_test_is_in_a_folder_that_ci_runs() -> None:
+def test_every_test_is_in_a_directory_that_ci_runs() -> None:
     script = (ROOT / ".ci/run").read_text()
     targets = re.findall(r"^(?:start \w+ )?step (test\S*)", script, re.MULTILINE)
     planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()

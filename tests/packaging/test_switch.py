@@ -51,7 +51,7 @@ def wait_for_output(shell: Shell, command: str, pattern: str) -> None:
 
 
 @pytest.mark.needs_tool("redis-cli", "redis-benchmark", "redis-server-8.8", "curl")
-def test_no_write_is_lost_on_the_way_there_and_back(tmp_path: Path) -> None:
+def test_no_write_is_lost_during_migration_and_rollback(tmp_path: Path) -> None:
     sections = re.split(r"^#{2,} ", SWITCH_PAGE.read_text(), flags=re.M)[1:]
     blocks = {section.partition("\n")[0]: blocks_of(section) for section in sections}
     with running_cluster(tmp_path) as pid, contextlib.ExitStack() as stack:

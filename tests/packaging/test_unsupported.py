@@ -13,15 +13,15 @@ from tests.support.cluster import SOURCE
 
 
 @pytest.mark.parametrize(
-    ("pretence", "advice"),
+    ("patch", "advice"),
     [
         ("sys.platform = 'win32'", "Use WSL 2 or Docker"),
         ("sys.version_info = (3, 9, 6)", "PYTHON=python3.13"),
         ("sys.version_info = (3, 15, 0)", "PYTHON=python3.13"),
     ],
 )
-def test_make_pip_and_running_give_advice(tmp_path: Path, pretence: str, advice: str) -> None:
-    (tmp_path / "sitecustomize.py").write_text(f"import pathlib, pkgutil, sys; {pretence}")
+def test_make_pip_and_running_give_advice(tmp_path: Path, patch: str, advice: str) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"import pathlib, pkgutil, sys; {patch}")
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     for command in (
         ["make", f"{tmp_path}/venv/.made", f"VENV={tmp_path}/venv", f"PYTHON={sys.executable}"],

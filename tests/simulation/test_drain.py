@@ -106,7 +106,7 @@ def test_a_draining_leader_transfers_its_leadership() -> None:
     assert commits(cluster)
 
 
-def test_all_nodes_can_drain_at_once() -> None:
+def test_all_nodes_can_drain_simultaneously() -> None:
     cluster = three_nodes()
     assert drained(cluster, 1, 2, 3) == {1, 2, 3}
 
@@ -211,14 +211,14 @@ def test_a_node_without_a_leader_waits_for_a_limited_time() -> None:
 
 
 @pytest.mark.parametrize("fields", [[b"another cluster!", 2, 0, 1], [bytes(16), 2, 0, 1 << 32], []])
-def test_an_invalid_request_is_refused(fields: list[object]) -> None:
+def test_an_invalid_request_is_rejected(fields: list[object]) -> None:
     with pytest.raises(ProtocolError):
         three_nodes()[1].engine.drain.on_request(msgspec.msgpack.encode(fields))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "seed"), [(3, 1), (5, 3)])
-def test_nodes_that_drain_and_restart_at_random_keep_a_majority(count: int, seed: int) -> None:
+def test_nodes_that_drain_and_restart_at_random_keep_quorum(count: int, seed: int) -> None:
     """The last node never drains, so this is not a full shutdown. Leadership moves at random too."""
     random = Random(seed)
     cluster = Cluster(count, seed=seed)

@@ -110,7 +110,7 @@ async def test_client_leaves_a_replica_that_is_cut_off(simulation: Simulation) -
 
 
 @pytest.mark.slow
-async def test_commands_may_use_chance_the_clock_and_the_order_of_sets(simulation: Simulation) -> None:
+async def test_commands_may_use_randomness_the_clock_and_set_order(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, notes = cluster.client(), itertools.count(), {}
 
@@ -124,7 +124,7 @@ async def test_commands_may_use_chance_the_clock_and_the_order_of_sets(simulatio
 
 
 @pytest.mark.slow
-async def test_holders_of_a_lock_never_overlap_and_their_tokens_rise(simulation: Simulation) -> None:
+async def test_lock_holders_never_overlap_and_their_tokens_increase(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     holders, tokens = [], []
 
@@ -195,15 +195,15 @@ async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(sim
 
 
 @pytest.mark.slow
-async def test_entries_expire_at_their_time_and_their_rows_go(simulation: Simulation) -> None:
+async def test_entries_expire_on_time_and_their_rows_are_deleted(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, ends = cluster.client(), itertools.count(), {}
 
     async def note_and_check() -> None:
         key, seconds = str(next(numbers)), simulation.random.randrange(1, 20) / 8
         ends[key] = await settled(client.once(key).apply, Bank.note, key, seconds)
-        moment, keys, count = await client.apply(Bank.notes_now)
-        assert keys == sorted(key for key, end in ends.items() if round(end - moment, 3) > 0)
+        cluster_time, keys, count = await client.apply(Bank.notes_now)
+        assert keys == sorted(key for key, end in ends.items() if round(end - cluster_time, 3) > 0)
         assert count == len(keys)
 
     await under_faults(cluster, note_and_check)
@@ -292,8 +292,8 @@ async def test_time_is_virtual_and_passes_while_tasks_are_busy(simulation: Simul
     replica = (await simulation.start(Bank, 1))[1]
     end = now() + 0.01
     while now() < end:
-        moment = await replica.read(lambda bank: bank.now)
-    assert (moment - datetime(2030, 1, 1, tzinfo=UTC)).total_seconds() == pytest.approx(end, abs=0.002)
+        cluster_time = await replica.read(lambda bank: bank.now)
+    assert (cluster_time - datetime(2030, 1, 1, tzinfo=UTC)).total_seconds() == pytest.approx(end, abs=0.002)
 
 
 async def test_removed_replica_is_left_out_of_the_comparison(simulation: Simulation) -> None:
@@ -302,7 +302,7 @@ async def test_removed_replica_is_left_out_of_the_comparison(simulation: Simulat
     assert await cluster[1].apply(Bank.increment) == 1
 
 
-def test_machine_that_is_not_deterministic_is_named() -> None:
+def test_nondeterministic_state_machine_is_reported() -> None:
     numbers = itertools.count()
 
     class Fickle(Journal):
@@ -319,7 +319,7 @@ def test_machine_that_is_not_deterministic_is_named() -> None:
 
 
 @pytest.mark.slow
-async def test_bytes_that_the_disks_have_no_room_for_are_refused_at_each_replica(
+async def test_each_replica_rejects_proposals_when_disks_are_full(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sample = DiskSpace.sample
@@ -338,7 +338,7 @@ async def test_bytes_that_the_disks_have_no_room_for_are_refused_at_each_replica
         assert await cluster[number].propose(b"line") == b"%d" % number
 
 
-def test_machine_that_forgets_in_restore_is_named() -> None:
+def test_state_machine_with_an_incomplete_restore_is_reported() -> None:
     class Forgetful(Journal):
         def restore(self, _snapshot: bytes) -> None:
             pass

@@ -121,7 +121,7 @@ async def refusal_at_start(cluster: Cluster, number: int) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["FORMAT", "STATE"])
-async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulation, name: str) -> None:
+async def test_a_replica_with_a_corrupt_file_replaces_itself(simulation: Simulation, name: str) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await cluster.crash(victim)
     (path_of(cluster, victim) / name).write_bytes(bytes(20))
@@ -132,7 +132,9 @@ async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulat
 
 
 @pytest.mark.slow
-async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(simulation: Simulation) -> None:
+async def test_a_leader_that_hits_corruption_is_replaced_and_its_watchers_continue(
+    simulation: Simulation,
+) -> None:
     cluster, (leader, other, _) = await started(simulation)
     counts = cluster[leader].watch(lambda counter: counter.count)
     assert await anext(counts) == 1
@@ -154,7 +156,7 @@ async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) 
     assert await count_at(cluster[victim]) == 2
 
 
-async def test_without_auto_rejoin_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
+async def test_without_auto_rejoin_a_corrupt_replica_does_not_start(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation, auto_rejoin=False)
     await corrupt_log(cluster, victim)
     assert "the log is corrupt" in await refusal_at_start(cluster, victim)
@@ -191,7 +193,7 @@ async def test_old_files_are_kept_while_the_new_id_is_a_learner(simulation: Simu
 
 
 @pytest.mark.slow
-async def test_old_files_make_room_for_the_snapshot(
+async def test_old_files_are_deleted_to_free_space_for_the_snapshot(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster, (leader, victim, _) = await started(simulation)
@@ -212,7 +214,7 @@ async def test_old_files_make_room_for_the_snapshot(
 
 
 @pytest.mark.slow
-async def test_rejoins_amid_crashes_and_cuts_lose_no_write(simulation: Simulation) -> None:
+async def test_rejoins_amid_crashes_and_partitions_lose_no_write(simulation: Simulation) -> None:
     cluster, (victim, _, _) = await started(simulation)
     acknowledged = [1]
 
@@ -250,7 +252,7 @@ async def test_files_are_untouched_until_the_admission_is_committed(simulation: 
     await rejoined(cluster, victim, victim)
 
 
-async def test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones(simulation: Simulation) -> None:
+async def test_a_corrupt_replica_bootstraps_no_cluster_with_empty_ones(simulation: Simulation) -> None:
     cluster, (victim, *others) = await started(simulation)
     await corrupt_log(cluster, victim)
     files = files_of(cluster, victim)
@@ -283,7 +285,7 @@ async def test_a_copy_taken_during_a_rejoin_gets_another_id(simulation: Simulati
     assert cluster[victim].id == 5, "an id that has voted starts again with an empty log"
 
 
-async def test_a_damaged_replica_joins_no_other_cluster(simulation: Simulation) -> None:
+async def test_a_corrupt_replica_joins_no_other_cluster(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await corrupt_log(cluster, victim)
     (path_of(cluster, victim) / "COMMITTED").unlink()
@@ -414,7 +416,7 @@ async def test_a_removed_replica_waits_outside_and_is_added_again_any_number_of_
 
 
 @pytest.mark.slow
-async def test_a_fourth_rejoin_in_a_day_is_refused(simulation: Simulation) -> None:
+async def test_a_fourth_rejoin_in_a_day_is_rejected(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
     for _ in range(3):

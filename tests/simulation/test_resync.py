@@ -99,9 +99,7 @@ CORRUPTIONS: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
-async def test_a_state_that_was_damaged_during_a_stop_resyncs(
-    simulation: Simulation, corruption: str
-) -> None:
+async def test_state_corrupted_while_stopped_is_resynced(simulation: Simulation, corruption: str) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     await cluster.crash(victim)
     CORRUPTIONS[corruption](state_of(cluster[victim]))
@@ -115,7 +113,7 @@ async def test_a_state_that_was_damaged_during_a_stop_resyncs(
 
 
 @pytest.mark.slow
-async def test_a_leader_whose_command_meets_damage_resyncs_and_its_watchers_go_on(
+async def test_a_leader_whose_command_hits_corruption_resyncs_and_its_watchers_continue(
     simulation: Simulation,
 ) -> None:
     cluster, (leader, other, _) = await filled(simulation)
@@ -129,7 +127,7 @@ async def test_a_leader_whose_command_meets_damage_resyncs_and_its_watchers_go_o
     assert await anext(counts) == 1
 
 
-async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) -> None:
+async def test_a_read_that_hits_corruption_can_be_retried(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     flip_bit(largest_table(state_of(cluster[victim])))
     with pytest.raises(NotDone, match="corrupt"):
@@ -140,7 +138,7 @@ async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_suspected", [False, True])
-async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_suspected: bool) -> None:
+async def test_corruption_is_detected_without_a_read(simulation: Simulation, is_suspected: bool) -> None:
     """All blocks are in the cache. After a rejected copy the check begins immediately."""
     cluster, (_, victim, _) = await filled(simulation)
     await cluster[victim].read(Book.checked_count)
@@ -161,7 +159,7 @@ async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
         cluster[victim].read_stale(lambda book: book.count)
 
 
-async def test_a_replica_with_other_rows_than_the_majority_resyncs(simulation: Simulation) -> None:
+async def test_a_replica_that_differs_from_the_majority_resyncs(simulation: Simulation) -> None:
     cluster, (leader, victim, other) = await filled(simulation)
     store = cluster[victim]._engine.disks.kv_store
     store.write({list(store.scan(b"", None))[-1][0]: None}, [], store.applied)
@@ -170,7 +168,7 @@ async def test_a_replica_with_other_rows_than_the_majority_resyncs(simulation: S
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
-async def test_damage_does_not_travel_in_a_snapshot(simulation: Simulation) -> None:
+async def test_corruption_does_not_spread_through_a_snapshot(simulation: Simulation) -> None:
     cluster, (leader, away, _) = await filled(simulation, log_cache_bytes_max=1024)
     await cluster.crash(away)
     for _ in range(20):
@@ -205,7 +203,7 @@ async def test_resync_keeps_the_entries_after_the_snapshot(simulation: Simulatio
 
 
 @pytest.mark.slow
-async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
+async def test_a_corrupt_replica_becomes_leader_to_replicate_entries_that_only_it_has(
     simulation: Simulation,
 ) -> None:
     """The replica must account for the fourth member's removal, which is no longer in its log."""
@@ -224,7 +222,7 @@ async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
 
 
 @pytest.mark.slow
-async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(simulation: Simulation) -> None:
+async def test_a_corrupt_leader_needs_no_snapshot_to_replace_the_end_of_a_log(simulation: Simulation) -> None:
     """A power loss rolls the first leader's commit index back to an entry that the victim has compacted."""
     cluster, (leader, victim, away) = await filled(simulation)
     await cluster.crash(away)
@@ -250,15 +248,15 @@ async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(si
     assert await cluster[victim].read(Book.checked_count) == 30
 
 
-async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation: Simulation) -> None:
-    cluster, (sound, *victims) = await filled(simulation)
-    await cluster.crash(sound)
+async def test_corrupt_states_are_kept_until_a_healthy_replica_returns(simulation: Simulation) -> None:
+    cluster, (healthy, *victims) = await filled(simulation)
+    await cluster.crash(healthy)
     tables = [largest_table(state_of(cluster[victim])) for victim in victims]
     for victim in victims:
         await lose_state(cluster, victim)
     await asyncio.sleep(10)
     assert all(table.exists() for table in tables)
-    await cluster.restart(sound)
+    await cluster.restart(healthy)
     for victim in victims:
         await resynced(cluster, victim)
     assert not any(table.exists() for table in tables)
@@ -284,7 +282,7 @@ async def test_a_dropped_state_is_deleted_and_its_log_does_not_grow(simulation: 
 
 
 @pytest.mark.slow
-async def test_resync_amid_crashes_and_cuts_loses_no_write(simulation: Simulation) -> None:
+async def test_resync_amid_crashes_and_partitions_loses_no_write(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     acknowledged: list[int] = []
 

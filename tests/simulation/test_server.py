@@ -1,6 +1,6 @@
 """Checks the server's guarantees with random clients and random faults.
 
-A failing seed runs alone with `pytest "tests/simulation/test_server.py::test_promises_hold[SEED]"`.
+A failing seed runs alone with `pytest "tests/simulation/test_server.py::test_guarantees_hold[SEED]"`.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class Scenario:
         self.operations: list[Operation] = []
         self.clients: list[ScenarioClient] = []
         #: Further events, each with its weight.
-        self.more_happenings: dict[Callable[[], None], int] = {}
+        self.extra_events: dict[Callable[[], None], int] = {}
 
     # -- clients -----------------------------------------------------------------------------
 
@@ -258,7 +258,7 @@ class Scenario:
             self.be_stuck: 1, self.cut: 1, self.isolate_leader: 1, self.lose: 3, self.slow_disk: 2,
             self.finish_sync: 4, self.stall: 2, self.stop: 1, self.transfer: 1, self.heal: 3, self.hold: 2,
             self.restart: 1, self.compact: 2,
-        } | self.more_happenings  # fmt: skip
+        } | self.extra_events  # fmt: skip
         for node in self.cluster.nodes.values():
             node.executor._cache.bytes_max = self._cache_bytes_max
             check_uncommitted_state(node)
@@ -286,7 +286,7 @@ class ColdScenario(Scenario):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, log_cache_bytes_max=0)  # so a node that lags needs a snapshot
-        self.more_happenings = {self.evict: 25, self.advance_load: 25, self.hold_loads: 4, self.flush: 2}
+        self.extra_events = {self.evict: 25, self.advance_load: 25, self.hold_loads: 4, self.flush: 2}
         self.cluster.elect()
 
     def evict(self) -> None:
@@ -307,7 +307,7 @@ class ColdScenario(Scenario):
 
 
 @pytest.mark.parametrize("seed", COLD_SEEDS)
-def test_promises_hold_while_rows_are_loaded(
+def test_guarantees_hold_while_rows_are_loaded(
     seed: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     play(seed, monkeypatch, ColdScenario)
@@ -315,7 +315,7 @@ def test_promises_hold_while_rows_are_loaded(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_promises_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guarantees_hold(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     play(seed, monkeypatch)
 
 

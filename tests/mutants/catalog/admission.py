@@ -33,7 +33,7 @@ MUTANTS = (
     Mutant(
         "dialing_member_is_ignored",
         returning(bootstrap.Survey, "_on_hello", None),
-        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster",
+        killed_by=f"{_TESTS}::test_wiped_nodes_with_a_stale_list_bootstrap_no_second_cluster",
         failure=_FAILURE,
     ),
     Mutant(
@@ -43,7 +43,7 @@ MUTANTS = (
             "save_identity",
             lambda save, data_dir, identity: save(data_dir, replace(identity, seen_cluster_id=b"")),
         ),
-        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster",
+        killed_by=f"{_TESTS}::test_wiped_nodes_with_a_stale_list_bootstrap_no_second_cluster",
         failure=_FAILURE,
     ),
     Mutant(
@@ -109,7 +109,7 @@ MUTANTS = (
     Mutant(
         "member_admitted_by_clones_is_accepted",
         edited(Peers.check_peer, "and has_trusted_origin", ""),
-        killed_by=f"{_TESTS}::test_a_node_that_clones_have_admitted_is_refused",
+        killed_by=f"{_TESTS}::test_a_node_that_clones_have_admitted_is_rejected",
         failure=_CLONE,
     ),
     Mutant(

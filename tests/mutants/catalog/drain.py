@@ -74,7 +74,7 @@ MUTANTS = (
     Mutant(
         "shutdown_is_never_recognized",
         returning(Drain, "_running_ids", {0}),
-        killed_by=f"{_TESTS}::test_all_nodes_can_drain_at_once",
+        killed_by=f"{_TESTS}::test_all_nodes_can_drain_simultaneously",
         failure=_FAILURE,
     ),
     Mutant(

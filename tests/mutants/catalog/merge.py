@@ -38,7 +38,7 @@ MUTANTS = [
     Mutant(
         "key_of_a_moved_slot_is_skipped",
         _in_script("'moved'", "'expired'"),
-        killed_by=f"{_TESTS}::test_keys_follow_slots_that_move_during_the_merge",
+        killed_by=f"{_TESTS}::test_keys_follow_slots_that_migrate_during_the_merge",
     ),
     Mutant(
         "expired_fields_look_like_an_eviction",

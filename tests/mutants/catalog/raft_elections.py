@@ -165,14 +165,14 @@ MUTANTS = (
     Mutant(
         "deaf_leader_stays",
         returning(election, "check_quorum", None),
-        killed_by=scenario("partial_failures", "test_a_deaf_leader_is_replaced"),
+        killed_by=scenario("partial_failures", "test_a_leader_that_cannot_receive_is_replaced"),
         failure="AssertionError: .*can't lead, but no other node does",
     ),
     # Thesis §4.2.3, §9.6: a node with recent leader contact must reject vote requests.
     Mutant(
         "follower_votes_against_a_live_leader",
         returning(election, "_refuses_votes", False),
-        killed_by=scenario("partial_failures", "test_a_follower_that_hears_no_leader_does_not_depose_it"),
+        killed_by=scenario("partial_failures", "test_a_follower_cut_off_from_the_leader_does_not_depose_it"),
     ),
     Mutant(
         "bridge_node_votes_against_a_live_leader",

@@ -177,7 +177,7 @@ MUTANTS = (
     Mutant(
         "append_commits_beyond_the_match",
         wrapped(RaftCore, "step", _commit_unmatched_entries),
-        killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot"),
+        killed_by=scenario("snapshots", "test_a_stale_leader_cannot_overrule_a_snapshot"),
         failure=violation("StateMachineSafety"),
     ),
     # The commit index in a heartbeat is at most the last entry that the receiver is known to have.

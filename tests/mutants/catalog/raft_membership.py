@@ -127,14 +127,18 @@ MUTANTS = (
     Mutant(
         "new_voters_alone_keep_a_leader",
         wrapped(election, "joint_value", _only_new_voters),
-        killed_by=scenario("joint_consensus", "test_a_leader_that_is_deaf_to_the_old_voters_is_replaced"),
+        killed_by=scenario(
+            "joint_consensus", "test_a_leader_without_replies_from_the_old_voters_is_replaced"
+        ),
         failure=violation("liveness"),
     ),
     # Thesis §6.2 and Raft §6: check-quorum needs both majorities.
     Mutant(
         "old_voters_alone_keep_a_leader",
         wrapped(election, "joint_value", _only_old_voters),
-        killed_by=scenario("joint_consensus", "test_a_leader_that_is_deaf_to_the_new_voters_is_replaced"),
+        killed_by=scenario(
+            "joint_consensus", "test_a_leader_without_replies_from_the_new_voters_is_replaced"
+        ),
         failure=violation("liveness"),
     ),
     # Raft §6: the new membership is appended only after the joint one is committed.
@@ -237,7 +241,7 @@ MUTANTS = (
     Mutant(
         "change_starts_without_an_active_quorum",
         returning(reconfiguration, "_check_majority_is_active", None),
-        killed_by=scenario("members", "test_a_removal_that_would_lose_the_quorum_is_refused"),
+        killed_by=scenario("members", "test_a_removal_that_would_lose_the_quorum_is_rejected"),
         failure=violation("liveness"),
     ),
     # A leader that is not a new voter transfers its leadership. Otherwise the change never ends.
@@ -257,14 +261,14 @@ MUTANTS = (
     Mutant(
         "removed_node_is_not_notified",
         replaced(Progress, "has_left", lambda progress, _: progress.leaves_at_index > 0),
-        killed_by=scenario("members", "test_a_removed_follower_is_told_and_does_not_campaign"),
+        killed_by=scenario("members", "test_a_removed_follower_is_notified_and_does_not_campaign"),
         failure=violation("liveness"),
     ),
     # A node that knows of its removal does not campaign.
     Mutant(
         "removed_node_campaigns",
         returning(election, "may_campaign", True),
-        killed_by=scenario("members", "test_a_removed_follower_is_told_and_does_not_campaign"),
+        killed_by=scenario("members", "test_a_removed_follower_is_notified_and_does_not_campaign"),
         failure=violation("liveness"),
     ),
     # A node that knows of its uncommitted removal may campaign: it may be the only possible leader.
@@ -278,7 +282,7 @@ MUTANTS = (
     Mutant(
         "sole_voter_leads_immediately",
         wrapped(election, "become_candidate", _lead_immediately),
-        killed_by=scenario("members", "test_a_sole_voter_leads_only_after_its_vote_is_durable"),
+        killed_by=scenario("members", "test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable"),
         failure=violation("ElectionSafety"),
     ),
 )

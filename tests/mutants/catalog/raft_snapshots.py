@@ -65,14 +65,14 @@ MUTANTS = (
     Mutant(
         "stale_leader_is_trusted",
         returning(lost_state, "is_from_stale_leader", False),
-        killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot"),
+        killed_by=scenario("snapshots", "test_a_stale_leader_cannot_overrule_a_snapshot"),
         failure="AssertionError: .*committed entry .* conflicts with the leader's log",
     ),
     # An old leader may contradict a snapshot, even after a restart.
     Mutant(
         "stale_leader_is_trusted_after_a_restart",
         wrapped(RaftCore, "__init__", _start_as_confirmed),
-        killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot_after_a_restart"),
+        killed_by=scenario("snapshots", "test_a_stale_leader_cannot_overrule_a_snapshot_after_a_restart"),
         failure=": HistoryDiverged: ",
     ),
     # Raft Figure 13, 8: the snapshot's membership is used.

@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         "new_id_without_a_grace_period",
         edited(Node._reopen_or_rejoin, "GRACE_NS", "0"),
-        killed_by=f"{_TESTS}::test_brief_read_errors_do_not_cost_a_node_its_id[log]",
+        killed_by=f"{_TESTS}::test_a_node_keeps_its_id_after_brief_read_errors[log]",
     ),
     Mutant(
         "files_are_set_aside_without_a_last_check",
@@ -33,7 +33,7 @@ MUTANTS = (
     Mutant(
         "log_relapse_is_ignored",
         edited(Node._open_files, "HEAD_START_NS", "0"),
-        killed_by=f"{_TESTS}::test_a_leader_that_can_not_read_its_log_verifies_it[True]",
+        killed_by=f"{_TESTS}::test_a_leader_that_cannot_read_its_log_verifies_it[True]",
     ),
     Mutant(
         "tables_are_not_verified",

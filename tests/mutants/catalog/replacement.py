@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "rejoin_only_empties_the_directory",
         replaced(node.Node, "_rejoin", _empty_the_directory),
-        killed_by=f"{_TESTS}::test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones",
+        killed_by=f"{_TESTS}::test_a_corrupt_replica_bootstraps_no_cluster_with_empty_ones",
         failure="AssertionError: a second cluster formed",
     ),
     Mutant(
@@ -52,7 +52,7 @@ MUTANTS = (
     Mutant(
         "any_cluster_is_joined",
         edited(rejoin.Rejoining.run, "self._cluster_id", 'b""'),
-        killed_by=f"{_TESTS}::test_a_damaged_replica_joins_no_other_cluster",
+        killed_by=f"{_TESTS}::test_a_corrupt_replica_joins_no_other_cluster",
         failure="AssertionError: it has joined another cluster",
     ),
     Mutant(
@@ -100,7 +100,7 @@ MUTANTS = (
     Mutant(
         "fourth_rejoin_in_a_day_is_allowed",
         replaced(rejoin, "_REJOINS_MAX", 4),
-        killed_by=f"{_TESTS}::test_a_fourth_rejoin_in_a_day_is_refused",
+        killed_by=f"{_TESTS}::test_a_fourth_rejoin_in_a_day_is_rejected",
         failure="AssertionError: rejoins never end",
     ),
     Mutant(

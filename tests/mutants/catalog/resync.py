@@ -19,7 +19,7 @@ MUTANTS = (
     Mutant(
         "snapshot_tables_are_not_verified",
         combined(returning(snapshots, "verify_table", None), returning(incoming, "verify_tables", None)),
-        killed_by=f"{_TESTS}::test_damage_does_not_travel_in_a_snapshot",
+        killed_by=f"{_TESTS}::test_corruption_does_not_spread_through_a_snapshot",
         failure=": NotDone: .*corrupt",
     ),
     Mutant(

@@ -9,7 +9,7 @@ MUTANTS = (
     Mutant(
         "outage_errors_reach_the_client",
         returning(ReplyQueue, "cut_at", None),
-        killed_by="simulation/test_server.py::test_promises_hold",
+        killed_by="simulation/test_server.py::test_guarantees_hold",
         failure="AssertionError: .*ReplyError",
     ),
 )

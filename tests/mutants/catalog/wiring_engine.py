@@ -89,7 +89,7 @@ MUTANTS = [
     Mutant(
         "scrubber_never_runs",
         edited(Engine.on_tick, "self._scrubber.on_tick()", "pass"),
-        killed_by="simulation/test_resync.py::test_damage_that_no_read_meets_is_found",
+        killed_by="simulation/test_resync.py::test_corruption_is_detected_without_a_read",
         failure=r"timeouts\.py: TimeoutError",
     ),
     # Writes forwarded after a restart are mistaken for those from before it.

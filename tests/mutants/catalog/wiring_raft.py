@@ -11,7 +11,7 @@ MUTANTS = [
     Mutant(
         "repeated_append_is_acknowledged_before_the_fsync",
         edited(Driver.process_ready, "elif self._unsynced:", "elif False:"),
-        killed_by="unit/raft/test_driver.py::test_answers_without_a_write_wait_for_the_newest_write_before",
+        killed_by="unit/raft/test_driver.py::test_replies_without_a_write_wait_for_the_previous_write",
     ),
     # After a power loss, the state is of a later term than the hard state.
     Mutant(
@@ -22,7 +22,7 @@ MUTANTS = [
     Mutant(
         "membership_of_a_snapshot_is_ignored",
         edited(RaftCore.restore, "membership or self._initial_membership", "self._state.membership"),
-        killed_by="unit/raft/test_snapshot.py::test_a_snapshot_takes_the_place_of_a_log_that_ends_before_it",
+        killed_by="unit/raft/test_snapshot.py::test_a_snapshot_replaces_a_log_that_ends_before_it",
     ),
     # The node applies a stale entry whose replacement was committed, but not yet synced on this node.
     Mutant(

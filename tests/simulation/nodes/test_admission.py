@@ -139,7 +139,7 @@ async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @scenario
-async def test_a_wiped_majority_waits_beside_the_leader(world: World, names: str) -> None:
+async def test_a_wiped_majority_waits_while_the_leader_is_up(world: World, names: str) -> None:
     wiped = (await bootstrap(world, names))[len(names) // 2 :]
     start_empty(*wiped)
     await check_waiting(world, wiped, NO_MAJORITY)
@@ -159,7 +159,7 @@ async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None
 
 
 @scenario
-async def test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster(world: World) -> None:
+async def test_wiped_nodes_with_a_stale_list_bootstrap_no_second_cluster(world: World) -> None:
     """One of the wiped nodes has recorded that a member dialed it."""
     group = await bootstrap(world, "abcde")
     wiped = [world[name] for name in "abc"]
@@ -308,7 +308,7 @@ async def test_clones_do_not_replace_their_stopped_originals(world: World, count
 
 
 @scenario
-async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None:
+async def test_a_node_that_clones_have_admitted_is_rejected(world: World) -> None:
     group = await bootstrap(world)
     clones = [world.clone(each, name, members="xyz") for each, name in zip(group, "xy", strict=False)]
     for clone in clones:
@@ -370,7 +370,7 @@ async def test_adding_the_clone_of_a_running_member_fails(world: World, place: i
 
 
 @scenario
-async def test_a_renamed_member_that_answers_at_its_old_name_is_no_clone(world: World) -> None:
+async def test_a_renamed_member_reachable_at_its_old_name_is_not_a_clone(world: World) -> None:
     leader, renamed, _ = group = await bootstrap(world)
     world.network.names["x"] = renamed.ip
     renamed.restart(announce_host="x")

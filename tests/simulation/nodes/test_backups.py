@@ -198,7 +198,7 @@ async def test_every_point_is_restored_exactly_after_faults(
 
 
 @scenario
-async def test_only_the_points_in_a_gap_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_points_in_a_gap_are_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     backup = Backup(world, monkeypatch)
     backup.agent = backup.spawn_agent()
     first = await backup.catch_up()

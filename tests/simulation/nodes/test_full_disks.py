@@ -68,7 +68,7 @@ async def check_recovery(world: World, group: list[Machine], keys_count: int) ->
 
 @pytest.mark.parametrize(("command", "first"), [("FLUSHALL", 0), ("DEL", 1)], ids=["all", "followers"])
 @scenario
-async def test_deleting_data_ends_the_refusals(world: World, command: str, first: int) -> None:
+async def test_writes_resume_after_data_is_deleted(world: World, command: str, first: int) -> None:
     leader, *_ = group = await bootstrap(world)
     await leave_free(group[first:], 24)
     count = 0
@@ -92,7 +92,7 @@ async def test_deleting_data_ends_the_refusals(world: World, command: str, first
 
 @pytest.mark.parametrize("free_mb", [7, 3], ids=["low", "full"])
 @scenario
-async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
+async def test_a_leader_without_space_transfers_leadership_and_rejects_nothing(
     world: World, free_mb: int
 ) -> None:
     leader, follower, _ = await bootstrap(world)
@@ -105,7 +105,7 @@ async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
 
 @pytest.mark.parametrize(("free_mb", "deletion_error"), [(7, ""), (3, "MISCONF")], ids=["low", "full"])
 @scenario
-async def test_a_shared_lack_of_space_changes_no_leader(
+async def test_low_disk_space_on_all_nodes_causes_no_leader_change(
     world: World, free_mb: int, deletion_error: str
 ) -> None:
     leader, *_ = group = await bootstrap(world)
@@ -123,7 +123,7 @@ async def test_a_shared_lack_of_space_changes_no_leader(
 
 @pytest.mark.parametrize("first", [0, 1], ids=["all", "followers"])
 @scenario
-async def test_a_value_that_would_fill_a_majority_is_refused(world: World, first: int) -> None:
+async def test_a_value_that_would_fill_a_majority_is_rejected(world: World, first: int) -> None:
     leader, *_ = group = await bootstrap(world)
     await leave_free(group[first:], 11)
     assert not await put(world, leader, 0, 4 * MB)
@@ -139,7 +139,7 @@ async def test_a_value_that_would_fill_a_majority_is_refused(world: World, first
 
 @pytest.mark.parametrize("cause", ["one value", "many values", "snapshot"])
 @scenario
-async def test_a_follower_without_room_stays_up_until_a_snapshot_fits(world: World, cause: str) -> None:
+async def test_a_follower_without_space_stays_up_until_a_snapshot_fits(world: World, cause: str) -> None:
     leader, follower, _ = group = await bootstrap(world)
     await leave_free([follower], 12)
     if cause == "one value":
@@ -160,7 +160,7 @@ async def test_a_follower_without_room_stays_up_until_a_snapshot_fits(world: Wor
 
 @pytest.mark.parametrize("crash", ["", "before the deletion", "after the deletion"])
 @scenario
-async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, crash: str) -> None:
+async def test_a_follower_drops_its_stale_state_for_a_snapshot(world: World, crash: str) -> None:
     """If the leader crashes too, the third node needs the follower's vote, and must send it no entries."""
     leader, follower, third = group = await bootstrap(world)
     assert await third.call("CONFIG", "SET", "log-tail-bytes", "1gb") == b"OK"

@@ -163,12 +163,12 @@ async def test_a_cluster_grows_from_one_node_and_later_members_reach_one_that_ha
 @scenario
 async def test_a_node_with_the_client_address_of_a_member_says_why_it_waits(world: World) -> None:
     await world.bootstrap("ab")
-    (stranger,) = world.start("x", "b", announce_host="a", peer_port=9000)
-    await until_logged(world, stranger, "a:7001 is already the address of node 1")
+    (non_member,) = world.start("x", "b", announce_host="a", peer_port=9000)
+    await until_logged(world, non_member, "a:7001 is already the address of node 1")
 
 
 @scenario
-async def test_a_waiting_node_tells_its_reason_only_with_the_password(world: World) -> None:
+async def test_a_waiting_node_reports_its_reason_only_to_authenticated_clients(world: World) -> None:
     """Other commands close the connection, so that clients try another node."""
     (node,) = world.start("a", "ab", requirepass="sesame")
     await asyncio.sleep(3)  # the ports stay closed during a short wait
@@ -206,7 +206,7 @@ async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World
 
 
 @scenario
-async def test_clients_and_the_status_learn_the_zones_of_all_nodes(world: World) -> None:
+async def test_zones_of_all_nodes_are_reported_to_clients_and_in_the_status(world: World) -> None:
     """Zones appear in the same places as in Valkey 9.1."""
     zones = {"a": "east", "b": "west", "c": "east"}
     for name, zone in zones.items():

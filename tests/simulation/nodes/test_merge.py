@@ -227,7 +227,7 @@ async def test_a_key_that_turns_out_to_be_unsupported_keeps_its_old_value(world:
 
 
 @scenario
-async def test_keys_follow_slots_that_move_during_the_merge(
+async def test_keys_follow_slots_that_migrate_during_the_merge(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (source,) = await world.bootstrap("s")

@@ -12,7 +12,7 @@ from tests.support.effort import by_effort, seeds
 
 
 @pytest.mark.parametrize("seed", seeds(5, first=1))
-def test_the_cluster_stays_consistent_and_recovers_by_itself(seed: int) -> None:
+def test_the_cluster_stays_consistent_and_recovers_automatically(seed: int) -> None:
     run_seed(seed, by_effort(quick=2, ci=4, release=EPISODES_COUNT))
 
 

@@ -70,7 +70,7 @@ async def test_all_nodes_resume_after_read_errors(world: World, names: str, phas
 
 @pytest.mark.parametrize("name", ["log", "IDENTITY"])
 @scenario
-async def test_brief_read_errors_do_not_cost_a_node_its_id(world: World, name: str) -> None:
+async def test_a_node_keeps_its_id_after_brief_read_errors(world: World, name: str) -> None:
     _, victim, _ = group = await bootstrapped(world)
     fail_reads(victim, name)
     victim.restart()
@@ -95,7 +95,7 @@ async def test_a_node_whose_log_returns_during_its_admission_keeps_its_id(world:
 
 @pytest.mark.parametrize("is_lasting", [False, True])
 @scenario
-async def test_a_leader_that_can_not_read_its_log_verifies_it(world: World, is_lasting: bool) -> None:
+async def test_a_leader_that_cannot_read_its_log_verifies_it(world: World, is_lasting: bool) -> None:
     """If reads fail again soon after the verification, the node is replaced."""
     victim, away, other = group = await bootstrapped(world)
     ids = {away.id, other.id, 4 if is_lasting else victim.id}
@@ -141,7 +141,7 @@ async def test_a_node_with_a_bad_sector_in_its_state_votes_until_it_gets_a_snaps
 
 
 @scenario
-async def test_a_single_node_retries_a_bad_sector_ever_more_rarely(world: World) -> None:
+async def test_a_single_node_retries_a_bad_sector_with_backoff(world: World) -> None:
     (node,) = await bootstrapped(world, "a")
     node.disk.make_unreadable(max(node.data_dir.glob("state/*.sst")))
     await read_state(node)
@@ -213,14 +213,14 @@ async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world
     assert victim.server is None, "it votes with an old log"
 
 
-@pytest.mark.parametrize("moment", ["starts", "joined cluster", "offering snapshot", "received snapshot"])
+@pytest.mark.parametrize("step", ["starts", "joined cluster", "offering snapshot", "received snapshot"])
 @scenario
-async def test_a_joining_node_survives_read_errors(world: World, moment: str) -> None:
+async def test_a_joining_node_survives_read_errors(world: World, step: str) -> None:
     leader, victim, other = group = await bootstrapped(world)
     victim.wipe()
     victim.start()
-    if moment != "starts":
-        await world.event(text=moment)
+    if step != "starts":
+        await world.event(text=step)
     victim.disk.fail("read")
     await asyncio.sleep(2)
     world.heal()
@@ -269,7 +269,7 @@ async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: 
 
 
 @scenario
-async def test_a_verification_that_can_not_run_does_not_report_corruption(world: World) -> None:
+async def test_a_verification_that_cannot_run_does_not_report_corruption(world: World) -> None:
     (node,) = group = await bootstrapped(world, "a")
     node.is_supervised = True
     (node.data_dir / "state" / "SUSPECT").write_text("a read has failed")

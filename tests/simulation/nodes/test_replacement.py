@@ -49,7 +49,7 @@ async def test_a_leader_resyncs_without_a_supervisor(world: World) -> None:
 
 
 @scenario
-async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World) -> None:
+async def test_the_backup_of_a_corrupt_node_comes_from_another_one(world: World) -> None:
     _, node, _ = group = await world.bootstrap()
     await fill(world, group, value_bytes=10_000)
     flip_bit(largest_table(node.data_dir / "state"))
@@ -59,7 +59,9 @@ async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World)
 
 
 @scenario
-async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(world: World) -> None:
+async def test_a_corrupt_node_accepts_stored_passwords_and_rejects_unauthenticated_clients(
+    world: World,
+) -> None:
     """The node keeps a copy of its users, which may be stale."""
     leader, node, _ = group = await world.bootstrap(standalone_port=0)
     await fill(world, group, value_bytes=100)
@@ -79,7 +81,7 @@ async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strange
 
 
 @scenario
-async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(world: World) -> None:
+async def test_corruption_is_reported_even_to_a_user_unknown_to_the_corrupt_node(world: World) -> None:
     leader, node, _ = group = await world.bootstrap(snapshot_rate_bytes_max="256kb")
     report = f"Degraded: 3/3 voters up, can tolerate 1 failure\nnode {node.id} is corrupt"
     await fill(world, group, count=3)
@@ -94,7 +96,7 @@ async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_kno
 
 @pytest.mark.parametrize("settings", [{}, {"shard": 1}], ids=["after-init", "with-setting"])
 @scenario
-async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
+async def test_a_corrupt_node_of_a_shard_misleads_no_cluster_client(
     world: World, settings: dict[str, int]
 ) -> None:
     group, (d,) = await world.bootstrap_shards("abc", "d", snapshot_rate_bytes_max="256kb")
@@ -125,7 +127,7 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
 
 
 @scenario
-async def test_a_damaged_node_is_not_offered_as_a_replica(world: World) -> None:
+async def test_a_corrupt_node_is_not_offered_as_a_replica(world: World) -> None:
     settings = {"standalone_port": 6379, "sentinel_port": 26379, "report_replicas": True}
     leader, node, other = group = await world.bootstrap(snapshot_rate_bytes_max="256kb", **settings)
     await fill(world, group, count=3)
@@ -157,7 +159,7 @@ async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: Wo
 
 
 @scenario
-async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itself(world: World) -> None:
+async def test_a_node_with_a_corrupt_log_waits_for_a_quorum_and_replaces_itself(world: World) -> None:
     victim, absent, _ = group = await world.bootstrap()
     await world.write(victim)
     absent.crash()
@@ -185,7 +187,7 @@ async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itsel
 
 
 @scenario
-async def test_the_status_explains_a_wiped_node_that_waits_for_a_majority(world: World) -> None:
+async def test_the_status_explains_a_wiped_node_that_waits_for_a_quorum(world: World) -> None:
     leader, wiped, other = group = await world.bootstrap(standalone_port=0, request_timeout_ms=1000)
     await world.write(leader)
     other.crash()
@@ -203,7 +205,7 @@ async def test_the_status_explains_a_wiped_node_that_waits_for_a_majority(world:
 
 
 @scenario
-async def test_the_directory_of_another_node_id_is_refused(world: World) -> None:
+async def test_the_directory_of_another_node_id_is_rejected(world: World) -> None:
     await world.bootstrap("ab")
     a = world["a"]
     a.crash()
@@ -216,7 +218,7 @@ async def test_the_directory_of_another_node_id_is_refused(world: World) -> None
 
 
 @scenario
-async def test_the_survivor_of_a_lost_majority_continues_alone(world: World) -> None:
+async def test_the_survivor_of_a_quorum_loss_continues_alone(world: World) -> None:
     """The survivor keeps its data, accepts writes and new nodes, and rejects a lost node that returns."""
     lost, survivor, _ = group = await world.bootstrap()
     await world.write(lost, 3)

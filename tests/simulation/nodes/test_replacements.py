@@ -83,7 +83,7 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
 
 
 @scenario
-async def test_status_shows_the_progress_of_a_node_that_lacks_the_current_password(world: World) -> None:
+async def test_status_shows_the_progress_of_a_node_without_the_current_password(world: World) -> None:
     world.password = "leaked"
     leader, victim, other = await world.bootstrap(requirepass="leaked", snapshot_rate_bytes_max=1 << 20)
     await leader.call("CONFIG", "SET", "requirepass", "fresh", password="leaked")

@@ -68,7 +68,7 @@ async def test_removing_the_absent_member_frees_the_log(world: World) -> None:
 
 
 @scenario
-async def test_disks_that_fill_up_at_once_free_the_log_and_reject_no_write(world: World) -> None:
+async def test_disks_that_fill_up_simultaneously_free_the_log_and_reject_no_write(world: World) -> None:
     *running, absent = group = await bootstrap_with_absent_follower(world)
     for machine in running:
         machine.disk.leave_free(machine.engine.disks.space.free_bytes_min - MB // 2)

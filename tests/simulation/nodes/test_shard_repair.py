@@ -56,7 +56,7 @@ async def start(world: World, node: Machine, **settings: Any) -> None:
 
 
 @scenario
-async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(world: World) -> None:
+async def test_a_backup_taken_during_slot_migration_restores_alongside_the_original(world: World) -> None:
     first, second = await two_shards(world)
     backup = world.path / "backup"
     must_stop = asyncio.Event()
@@ -155,7 +155,7 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
 
 
 @scenario
-async def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(world: World) -> None:
+async def test_a_repair_names_a_rejected_password_and_outlasts_the_copy_of_the_users(world: World) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")
     await shard(world, first, "move", "0-9", "--to", 2)
     assert await first.call("ACL", "SETUSER", "default", "-keys") == b"OK"

@@ -56,7 +56,7 @@ async def check_replicas(world: World, *groups: list[Machine]) -> None:
 
 
 @scenario
-async def test_counters_are_exact_while_slots_move_and_leaders_crash(
+async def test_counters_are_exact_while_slots_migrate_and_leaders_crash(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 4000)
@@ -199,7 +199,7 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
 
 
 @scenario
-async def test_a_move_takes_slots_from_several_shards_once(world: World) -> None:
+async def test_a_migration_takes_slots_from_several_shards_once(world: World) -> None:
     (first,), _, _ = await world.bootstrap_shards("a", "b", "c")
     run = partial(shard, world, first)
     await run("move", "5461-16383", "--to", 2)

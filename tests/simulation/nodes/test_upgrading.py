@@ -88,7 +88,7 @@ async def try_new_features(group: Sequence[Machine]) -> set[bool]:
 
 @pytest.mark.parametrize("is_leader_first", [False, True])
 @scenario
-async def test_the_cluster_version_rises_with_the_last_upgraded_node(
+async def test_the_cluster_version_increases_with_the_last_upgraded_node(
     world: World, releases: Releases, is_leader_first: bool
 ) -> None:
     """Until then, a node can go back to the older release or join with the newer one."""

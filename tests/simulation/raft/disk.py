@@ -200,7 +200,7 @@ class SyncWriter:
         """The process is stopped: the current sync ends in the kernel, and no other begins."""
         self._is_stopped = True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue after a stop."""
         self._is_stopped = False
         self._maybe_begin()

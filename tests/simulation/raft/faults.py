@@ -50,7 +50,7 @@ class Faults:
             if node.process is None:
                 node.start()
             if node.is_paused:
-                node.go_on()
+                node.resume()
             if node.process is not None:
                 node.process.is_apply_stalled = False
                 _stand_again(node.process.core, 0)

@@ -167,7 +167,7 @@ class Node:
         self.process.writer.stop()
         self._observer.on_event(self.node_id, f"stands still for {pause_ns // MILLISECOND} ms")
         count = self._pause_count
-        self._timeline.after(pause_ns, lambda: self._go_on(count))
+        self._timeline.after(pause_ns, lambda: self._end_pause(count))
 
     def compute(self, busy_ns: int) -> None:
         """Keep the event loop busy for some time, at any point. The watchdog notifies the peers."""
@@ -184,16 +184,16 @@ class Node:
         interval_ns = self._config.heartbeat_interval_ms * MILLISECOND // 2
         self._timeline.after(interval_ns, lambda: self._announce_busy(pause_count))
 
-    def _go_on(self, pause_count: int) -> None:
+    def _end_pause(self, pause_count: int) -> None:
         if self.is_paused and pause_count == self._pause_count:
-            self.go_on()
+            self.resume()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue after a pause."""
         assert self.process is not None, "only a living process is paused"
         self.is_paused = False
         self._observer.on_event(self.node_id, "resumes")
-        self.process.writer.go_on()
+        self.process.writer.resume()
         if self._iteration is not None:
             self._continue_iteration()
         else:

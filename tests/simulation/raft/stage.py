@@ -113,11 +113,11 @@ class Stage(Cluster):
     def let_lead(self, node: Node) -> None:
         """Make the node campaign until it is elected, as far as the other nodes allow it."""
 
-        def leads() -> bool:
+        def is_elected() -> bool:
             assert node.core is not None, f"node {node.node_id} runs"
             if node.core.leader_id == 0:
                 self.let_time_out(node)
             return node.core.is_serving
 
         self.let_time_out(node)
-        self.run_until(leads, within_ms=ELECTION_TIMEOUT_MS // 5)
+        self.run_until(is_elected, within_ms=ELECTION_TIMEOUT_MS // 5)

@@ -37,14 +37,14 @@ def test_a_crash_keeps_a_prefix_of_the_writes(kept_count: int, terms: list[int])
     assert log.hard_state.current_term == min(kept_count, 2)
 
 
-def test_what_was_synced_survives_every_crash() -> None:
+def test_synced_writes_survive_every_crash() -> None:
     log = _log_of((HardState(1, 1), [_entry(1, 1)]), (None, [_entry(1, 2)]))
     log.make_durable(1)
     log.lose_unsynced(0)
     assert (log.last_index, log.hard_state) == (1, HardState(1, 1))
 
 
-def test_a_synced_entry_that_an_unsynced_write_cuts_is_not_sure() -> None:
+def test_a_synced_entry_truncated_by_an_unsynced_write_is_not_durable() -> None:
     """A crash can leave either entry, so neither may be applied."""
     log = _log_of((None, [_entry(1, 1), _entry(1, 2)]))
     log.make_durable(1)
@@ -87,7 +87,7 @@ def test_a_sync_reports_what_was_requested_before_it_began() -> None:
     assert reports == [(1, 1), (3, 3)]
 
 
-def test_a_clock_drifts_by_its_share_and_never_jumps() -> None:
+def test_a_clock_drifts_at_its_rate_and_never_jumps() -> None:
     timeline = DrivenClock(start_ns=0)
     clock = DriftingClock(timeline, offset_ns=7, drift_ppm=-25_000)
     timeline.ns = 1_000_000

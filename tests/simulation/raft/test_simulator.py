@@ -43,7 +43,7 @@ def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None
 
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("seed", seeds(8, first=1))
-def test_every_property_holds_where_members_come_and_go(seed: int, node_count: int) -> None:
+def test_every_property_holds_under_membership_churn(seed: int, node_count: int) -> None:
     """Also covers Raft §6 and §7, with one or three initial members."""
     healthy(RunSpec(seed, node_count, steps=by_effort(quick=2_000, ci=4_000), profile="churn"))
 

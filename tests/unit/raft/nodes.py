@@ -1,6 +1,6 @@
 """A single Raft core in a test, with a log in memory, a clock that the test sets, and fixed random numbers.
 
-By default it is node 1 of (1, 2, 3). With `NoChance` an election timeout is exactly `TIMEOUT_MS`, and
+By default it is node 1 of (1, 2, 3). With `FixedRandom` an election timeout is exactly `TIMEOUT_MS`, and
 follower reads are numbered on the wire from `FIRST_WIRE_CONTEXT` on.
 """
 
@@ -38,7 +38,7 @@ LEASE_MS = 475
 FIRST_WIRE_CONTEXT = 1_000_000
 
 
-class NoChance(random.Random):
+class FixedRandom(random.Random):
     """A random generator that returns fixed numbers."""
 
     def randrange(self, *_args: int) -> int:  # type: ignore[override]
@@ -134,7 +134,7 @@ class Node:
             HardState(last_term if current_term is None else current_term, voted_for),
             self.log,
             applied=EntryId(self.log.term_at(applied), applied),
-            random=NoChance(),
+            random=FixedRandom(),
             now_ns=self.now_ns,
             membership=membership,
         )

@@ -28,10 +28,10 @@ def defined_value(reached: Mapping[int, int], voter_sets: Sequence[Sequence[int]
 
 def defined_vote_result(votes: Mapping[int, bool], voter_sets: Sequence[Sequence[int]]) -> VoteResult:
     """Try all possible replies of the voters that have not replied yet (Raft §5.2; §6)."""
-    silent = sorted({voter for voters in voter_sets for voter in voters} - votes.keys())
+    undecided = sorted({voter for voters in voter_sets for voter in voters} - votes.keys())
     outcomes = set()
-    for answers in product((False, True), repeat=len(silent)):
-        all_votes = {**votes, **dict(zip(silent, answers, strict=True))}
+    for answers in product((False, True), repeat=len(undecided)):
+        all_votes = {**votes, **dict(zip(undecided, answers, strict=True))}
         granting = {voter for voter, is_granted in all_votes.items() if is_granted}
         outcomes.add(all(has_majority(voters, granting) for voters in voter_sets))
     if outcomes == {True}:

@@ -29,7 +29,7 @@ def followed(**config: int) -> Node:
     return node
 
 
-def test_a_silent_leader_is_not_waited_for_any_longer() -> None:
+def test_a_forced_campaign_starts_once_the_leader_is_unresponsive() -> None:
     """One election timeout must pass. The random part of the wait is skipped."""
     node = followed()
     node.wait(TIMEOUT_MS)
@@ -39,7 +39,7 @@ def test_a_silent_leader_is_not_waited_for_any_longer() -> None:
 
 
 @pytest.mark.parametrize("wait_ms", [0, TIMEOUT_MS - 1])
-def test_a_leader_that_was_heard_lately_is_left_alone(wait_ms: int) -> None:
+def test_a_recently_active_leader_is_not_challenged(wait_ms: int) -> None:
     """Stickiness (thesis §4.2.3)."""
     node = followed()
     node.wait(wait_ms)
@@ -47,7 +47,7 @@ def test_a_leader_that_was_heard_lately_is_left_alone(wait_ms: int) -> None:
     assert node.core.role is FOLLOWER
 
 
-def test_who_may_not_lead_does_not_campaign() -> None:
+def test_an_ineligible_node_does_not_campaign() -> None:
     """A node that stepped down, a learner, and a leader."""
     node = followed()
     node.core.set_health(NEVER_CAMPAIGNS)

@@ -51,7 +51,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
 
 
 @given(MESSAGES)
-def test_a_message_survives_the_wire(msg: Message) -> None:
+def test_a_message_round_trips(msg: Message) -> None:
     """Codec docstring: all kinds of messages with all fields, also from a slice of a larger buffer."""
     data = encode(msg)
     assert decode(data) == msg
@@ -59,7 +59,7 @@ def test_a_message_survives_the_wire(msg: Message) -> None:
 
 
 @given(ENTRIES)
-def test_an_entry_survives_a_log_row(entry: Entry) -> None:
+def test_an_entry_round_trips_through_a_log_row(entry: Entry) -> None:
     """Codec docstring: the entry's layout."""
     decoded = decode_entry(memoryview(encode_entry(entry)))
     assert decoded == entry
@@ -84,7 +84,7 @@ def test_a_message_has_the_layout_of_the_diagram() -> None:
 
 
 @given(MESSAGES, st.data())
-def test_a_cut_message_is_refused(msg: Message, data: st.DataObject) -> None:
+def test_a_truncated_message_is_rejected(msg: Message, data: st.DataObject) -> None:
     """Invalid bytes from a peer raise ProtocolError."""
     encoded = encode(msg)
     cut = data.draw(st.integers(min_value=0, max_value=len(encoded) - 1))
@@ -93,7 +93,7 @@ def test_a_cut_message_is_refused(msg: Message, data: st.DataObject) -> None:
 
 
 @given(MESSAGES, st.binary(min_size=1, max_size=8))
-def test_a_message_with_something_behind_it_is_refused(msg: Message, tail: bytes) -> None:
+def test_a_message_with_trailing_bytes_is_rejected(msg: Message, tail: bytes) -> None:
     """A frame contains whole messages, without padding."""
     with pytest.raises(ProtocolError):
         decode(encode(msg) + tail)
@@ -122,13 +122,13 @@ def test_a_flipped_byte_raises_nothing_but_protocol_error(msg: Message, data: st
     assert encode(decoded) == bytes(encoded)
 
 
-def test_an_entry_with_something_behind_it_is_refused() -> None:
+def test_an_entry_with_trailing_bytes_is_rejected() -> None:
     """A log row contains one entry."""
     with pytest.raises(ProtocolError, match="3 trailing bytes after an entry"):
         decode_entry(encode_entry(Entry(1, 1, EMPTY, b"")) + b"abc")
 
 
-def test_an_entry_of_a_later_kind_is_refused() -> None:
+def test_an_entry_of_an_unknown_kind_is_rejected() -> None:
     """An entry of a newer release must not be taken for another kind."""
     data = bytearray(encode_entry(Entry(1, 1, COMMAND, b"x")))
     data[16] = len(EntryKind)

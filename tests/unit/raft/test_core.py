@@ -34,7 +34,7 @@ def test_every_message_has_a_handler_in_every_role() -> None:
 
 
 @pytest.mark.parametrize(("sender", "to"), [(1, 1), (2, 3), (0, 1)])
-def test_a_message_from_or_to_somebody_else_is_refused(sender: int, to: int) -> None:
+def test_a_message_with_an_invalid_sender_or_receiver_is_rejected(sender: int, to: int) -> None:
     """Raft §6: the message is rejected and changes nothing."""
     node = Node([1])
     with pytest.raises(ProtocolError, match=f"from node {sender} to {to}"):
@@ -43,7 +43,7 @@ def test_a_message_from_or_to_somebody_else_is_refused(sender: int, to: int) -> 
     assert not node.core.has_ready()
 
 
-def test_a_node_starts_as_a_follower_of_nobody_with_what_was_durable() -> None:
+def test_a_node_starts_as_a_leaderless_follower_with_its_durable_state() -> None:
     """Raft §5.2 and Figure 2: commitIndex starts at the last entry that the state machine has applied."""
     node = Node([1, 1, 4], current_term=6, voted_for=3, applied=2)
     assert node.core.status(0) == RaftStatus(
@@ -68,13 +68,13 @@ def test_a_group_is_bootstrapped_by_distinct_voters(voters: tuple[int, ...]) -> 
         Node(voters=voters)
 
 
-def test_a_hard_state_older_than_the_log_stops_the_start() -> None:
+def test_a_hard_state_older_than_the_log_fails_startup() -> None:
     """Raft Figure 2: a term is durable before any entry of it. A node that lost its term could vote twice."""
     with pytest.raises(AssertionError, match="the log ends in term 3, later than the current term 2"):
         Node([1, 3], current_term=2)
 
 
-def test_a_state_machine_ahead_of_its_log_stops_the_start() -> None:
+def test_a_state_machine_ahead_of_its_log_fails_startup() -> None:
     """Invariant: last_applied <= persisted."""
     with pytest.raises(AssertionError, match="cursors out of order"):
         RaftCore(
@@ -120,7 +120,7 @@ def test_entries_are_handed_out_once_though_not_yet_applied() -> None:
     assert node.core.last_applied == 2
 
 
-def test_an_older_reading_of_the_clock_is_no_news() -> None:
+def test_an_older_clock_reading_is_ignored() -> None:
     """RaftCore.step: an older reading of the clock is ignored."""
     node = leader()
     node.tick_after(400)
@@ -129,7 +129,7 @@ def test_an_older_reading_of_the_clock_is_no_news() -> None:
     assert node.core.leader_id == 1
 
 
-def test_a_payload_is_never_copied_on_its_way() -> None:
+def test_a_payload_is_never_copied() -> None:
     """The log passes the same bytes object to messages, disk and state machine."""
     node = leader()
     payload = b"payload" * 100

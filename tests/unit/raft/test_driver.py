@@ -59,7 +59,7 @@ def to(node_id: int) -> list[Message]:
     return [HeartbeatReply(1, 1, node_id, 0)]
 
 
-def test_answers_wait_for_the_sync_of_their_write() -> None:
+def test_replies_wait_for_the_sync_of_their_write() -> None:
     node = Recorder()
     ready = Ready(
         hard_state=HardState(2, 0), entries=entries_of(2), messages=to(2), messages_after_persist=to(3)
@@ -69,7 +69,7 @@ def test_answers_wait_for_the_sync_of_their_write() -> None:
     assert node.take() == [("hard state", 2), ("send", 3), ("persisted", 1)]
 
 
-def test_entries_are_sent_before_they_are_written_but_answers_are_not() -> None:
+def test_entries_are_sent_before_they_are_written_but_replies_are_not() -> None:
     node = Recorder()
     ready = Ready(entries=entries_of(2), messages=to(2), messages_after_persist=to(3))
     assert node.process_ready(ready) == [("send", 2), ("write", None, 1), ("request", 1)]
@@ -77,7 +77,7 @@ def test_entries_are_sent_before_they_are_written_but_answers_are_not() -> None:
     assert node.take() == [("send", 3), ("persisted", 1)]
 
 
-def test_answers_without_a_write_wait_for_the_newest_write_before() -> None:
+def test_replies_without_a_write_wait_for_the_previous_write() -> None:
     """These replies may depend on that write. They need no sync of their own."""
     node = Recorder()
     assert node.process_ready(Ready(messages=to(2), messages_after_persist=to(3))) == [

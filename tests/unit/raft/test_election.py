@@ -158,14 +158,14 @@ def test_a_vote_counts_once() -> None:
     assert node.core.role is LEADER
 
 
-def test_a_granted_pre_vote_is_no_vote() -> None:
+def test_a_granted_pre_vote_is_not_a_vote() -> None:
     """Thesis §9.6: the pre-vote has the term of the current election, but it is not a vote."""
     node = candidate()
     node.step(pre_vote_reply(1, 2), pre_vote_reply(1, 3))
     assert node.core.role is CANDIDATE
 
 
-def test_a_vote_of_an_earlier_election_is_no_pre_vote() -> None:
+def test_a_vote_from_an_earlier_election_is_not_a_pre_vote() -> None:
     """Thesis §9.6: replies to votes and pre-votes are counted separately."""
     node = candidate(voters=(1, 2, 3, 4, 5))
     node.tick_after(TIMEOUT_MS)
@@ -255,7 +255,7 @@ def free_follower(terms: list[int], *, term: int = 0) -> Node:
     return node
 
 
-def test_a_granted_vote_leaves_after_it_is_durable() -> None:
+def test_a_granted_vote_is_sent_after_it_is_durable() -> None:
     """Raft Figure 2: votedFor is updated on stable storage before responding."""
     node = free_follower([1, 2])
     node.step(vote_request(3, 2, (2, 2)))
@@ -338,7 +338,7 @@ def test_a_pre_vote_is_denied_to_a_log_that_is_behind() -> None:
 
 
 @pytest.mark.parametrize("asked_term", [3, 5])
-def test_a_pre_vote_for_a_term_that_is_over_is_denied_with_the_own_term(asked_term: int) -> None:
+def test_a_pre_vote_for_a_past_term_is_denied_with_the_current_term(asked_term: int) -> None:
     """etcd issue 8243: a node in an earlier term must adopt the later one, or no candidate ever wins."""
     node = free_follower([1, 2], term=5)
     node.step(vote_request(asked_term, 2, (2, 9), is_pre_vote=True))
@@ -370,7 +370,7 @@ def test_a_pre_candidate_that_votes_for_another_stops_its_own_attempt() -> None:
 # --- stickiness ---------------------------------------------------------------------------------
 
 
-def test_who_heard_a_leader_ignores_a_candidate() -> None:
+def test_a_follower_with_an_active_leader_ignores_a_candidate() -> None:
     """Thesis §4.2.3: within the smallest election timeout it ignores the request and its term."""
     node = follower([1])
     node.step(Heartbeat(1, 2, 1, 0, 2))
@@ -384,14 +384,14 @@ def test_who_heard_a_leader_ignores_a_candidate() -> None:
     assert node.take() == Ready(hard_state=HardState(7, 3), messages_after_persist=[grant(7, 3)])
 
 
-def test_who_heard_a_leader_denies_pre_votes() -> None:
+def test_a_follower_with_an_active_leader_denies_pre_votes() -> None:
     """Thesis §9.6 with §4.2.3."""
     node = follower([1])
     node.step(vote_request(2, 3, (1, 5), is_pre_vote=True))
     assert node.take() == Ready(messages=[denial(1, 3, is_pre_vote=True)])
 
 
-def test_a_promise_to_a_leader_outlives_a_change_of_term() -> None:
+def test_a_promise_to_a_leader_outlives_a_term_change() -> None:
     """Thesis §6.4.1: the promise depends on time, not on whether a leader is known.
 
     1. Node 1 acknowledges a round of leader 2.
@@ -454,7 +454,7 @@ def test_a_restarted_node_takes_no_leadership_in_its_first_timeout() -> None:
 
 
 @pytest.mark.parametrize(("terms", "current_term"), [([], 1), ([1], 1)])
-def test_only_a_node_that_took_part_in_nothing_is_excused(terms: list[int], current_term: int) -> None:
+def test_only_a_brand_new_node_may_vote_in_its_first_timeout(terms: list[int], current_term: int) -> None:
     """A new group has no lease to protect."""
     node = Node()
     node.step(vote_request(1, 2, (0, 0)))
@@ -467,7 +467,7 @@ def test_only_a_node_that_took_part_in_nothing_is_excused(terms: list[int], curr
 # --- check-quorum and rejoining -----------------------------------------------------------------
 
 
-def test_a_leader_that_hears_no_majority_steps_down() -> None:
+def test_a_leader_without_replies_from_a_quorum_steps_down() -> None:
     """Thesis §6.2: within an election timeout, so that clients try other nodes."""
     node = leader()
     node.tick_after(TIMEOUT_MS - 2)
@@ -486,7 +486,7 @@ def test_a_leader_that_steps_down_waits_an_election_timeout() -> None:
     assert node.core.role is PRE_CANDIDATE
 
 
-def test_a_leader_that_hears_a_majority_stays() -> None:
+def test_a_leader_with_replies_from_a_quorum_stays() -> None:
     """Thesis §6.2: two of three nodes, including the leader, are enough."""
     node = leader()
     for round_number in range(2, 30):
@@ -508,7 +508,7 @@ def test_a_leader_of_five_needs_two_others() -> None:
     assert node.core.role is FOLLOWER
 
 
-def test_a_new_leader_has_a_timeout_to_be_heard() -> None:
+def test_a_new_leader_has_one_timeout_to_reach_a_quorum() -> None:
     """Thesis §6.2: neither replies nor missed replies in earlier terms count."""
     node = new_leader()
     node.tick_after(TIMEOUT_MS - 1)
@@ -517,7 +517,7 @@ def test_a_new_leader_has_a_timeout_to_be_heard() -> None:
     assert node.core.role is FOLLOWER
 
 
-def test_a_leader_of_a_lower_term_learns_the_own_term() -> None:
+def test_a_leader_of_a_lower_term_is_sent_the_current_term() -> None:
     """Raft Figure 2, AppendEntries 1; etcd: this frees a node whose term is higher than its leader's."""
     node = free_follower([1], term=5)
     node.step(Heartbeat(1, 2, 1, 1, 8), AppendEntries(1, 2, 1, 1, 1, 1, 8, []))
@@ -528,7 +528,7 @@ def test_a_leader_of_a_lower_term_learns_the_own_term() -> None:
     assert node.core.commit_index == 0
 
 
-def test_answers_of_a_lower_term_are_dropped() -> None:
+def test_replies_from_a_lower_term_are_dropped() -> None:
     """Raft §5.1: they answer requests of an earlier term."""
     node = candidate([1])
     node.step(vote_reply(1, 2), vote_reply(1, 3), HeartbeatReply(1, 2, 1, 5), TimeoutNow(1, 2, 1))
@@ -536,7 +536,7 @@ def test_answers_of_a_lower_term_are_dropped() -> None:
     assert not node.core.has_ready()
 
 
-def test_two_leaders_of_one_term_are_refused() -> None:
+def test_two_leaders_of_one_term_are_rejected() -> None:
     """Raft Figure 3, Election Safety."""
     node = leader()
     with pytest.raises(ProtocolError, match="two leaders in term 1: nodes 1 and 2"):
@@ -549,7 +549,7 @@ def test_two_leaders_of_one_term_are_refused() -> None:
 # --- a group of one -----------------------------------------------------------------------------
 
 
-def test_a_lone_voter_leads_as_soon_as_its_vote_is_durable() -> None:
+def test_a_sole_voter_becomes_leader_as_soon_as_its_vote_is_durable() -> None:
     """Raft §5.2: it is its own majority and waits only for its disk, also to commit.
 
     If it became leader before its vote was durable, it could win the same term again after a crash and append

@@ -6,7 +6,7 @@ from raftkv.raft.types import Forward, Heartbeat, Ready
 from tests.unit.raft.nodes import append_reply, follower, leader
 
 
-def test_a_leader_gets_what_followers_pass_on_in_its_term() -> None:
+def test_a_leader_accepts_writes_forwarded_in_its_term() -> None:
     """Thesis §6.2: a write of another term was meant for another leader, or for an earlier leadership."""
     node = leader()
     forward = Forward(node.core.current_term, 2, 1, 77, 1, b"payload")
@@ -19,7 +19,7 @@ def test_a_leader_gets_what_followers_pass_on_in_its_term() -> None:
     assert not other.core.has_ready()
 
 
-def test_a_commit_is_announced_to_those_who_have_it_and_were_not_told() -> None:
+def test_a_commit_is_announced_once_to_followers_that_have_the_entry() -> None:
     """Contract of `announce_commit`: like the next tick, but immediately and only to the given nodes."""
     node = leader()
     node.core.propose(b"a")

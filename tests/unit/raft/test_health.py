@@ -19,7 +19,7 @@ from tests.unit.raft.nodes import HEARTBEAT_MS, TIMEOUT_MS, append_reply, candid
 from tests.unit.raft.nodes import vote_request as vote
 
 
-def test_a_leader_that_steps_down_names_the_follower_that_has_most() -> None:
+def test_a_leader_that_steps_down_picks_the_most_up_to_date_follower() -> None:
     """Thesis §3.10: without a named successor, the followers would wait for one or two election timeouts."""
     node = leader()
     node.core.propose(b"x")
@@ -38,7 +38,7 @@ def test_a_leader_may_step_down_without_a_successor() -> None:
     assert not node.take().messages
 
 
-def test_who_stepped_down_serves_no_lease_read() -> None:
+def test_a_leader_that_stepped_down_serves_no_lease_read() -> None:
     """The successor may already be the leader (thesis §6.4.1)."""
     node = leader()
     assert node.lease_is_valid()
@@ -60,7 +60,7 @@ def test_a_node_with_the_lowest_priority_does_not_campaign() -> None:
     assert {type(message) for message in node.settled_messages()} == {RequestVote}
 
 
-def test_a_follower_that_may_not_lead_forgets_a_leader_that_is_silent() -> None:
+def test_an_ineligible_follower_abandons_an_unresponsive_leader() -> None:
     """Its clients then see that there is no leader, as on other nodes."""
     node = follower([1])
     node.core.set_health(NEVER_CAMPAIGNS)
@@ -69,7 +69,7 @@ def test_a_follower_that_may_not_lead_forgets_a_leader_that_is_silent() -> None:
     assert (node.core.role, node.core.leader_id) == (FOLLOWER, NOBODY)
 
 
-def test_a_candidate_that_may_not_lead_gives_up() -> None:
+def test_an_ineligible_candidate_stops_campaigning() -> None:
     """For example because its disk hangs during the election."""
     node = candidate()
     assert node.core.role is CANDIDATE
@@ -77,7 +77,7 @@ def test_a_candidate_that_may_not_lead_gives_up() -> None:
     assert node.core.role is FOLLOWER
 
 
-def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
+def test_an_ineligible_node_neither_accepts_nor_requests_leadership() -> None:
     """Thesis §3.10: the leader aborts the transfer after an election timeout."""
     node = follower([1])
     node.core.set_health(NEVER_CAMPAIGNS)
@@ -89,7 +89,7 @@ def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
     assert node.take() == Ready(messages=[TransferRequest(1, 1, 2)])
 
 
-def test_who_may_not_lead_votes_as_before() -> None:
+def test_an_ineligible_node_still_votes() -> None:
     """Otherwise one hanging disk among three nodes could prevent any election."""
     node = follower([1])
     node.core.set_health(NEVER_CAMPAIGNS)
@@ -102,7 +102,7 @@ def test_who_may_not_lead_votes_as_before() -> None:
 # --- clocks that can't be trusted ---------------------------------------------------------------
 
 
-def test_a_leader_whose_clock_is_distrusted_has_no_lease_and_leads_on() -> None:
+def test_a_leader_with_an_unreliable_clock_stays_leader_without_a_lease() -> None:
     """Thesis §6.4.1: reads use ReadIndex, which needs no clock."""
     node = leader()
     node.core.distrust_clock(node.now_ns)
@@ -140,7 +140,7 @@ def test_a_follower_whose_clock_jumped_keeps_its_promise_from_then_on() -> None:
     assert node.take().messages_after_persist[0].is_granted
 
 
-def test_a_follower_whose_clock_jumped_does_not_campaign_at_once() -> None:
+def test_a_follower_whose_clock_jumped_does_not_campaign_immediately() -> None:
     """The jump does not show that the leader is unresponsive."""
     node = follower([1])
     node.wait(60_000)

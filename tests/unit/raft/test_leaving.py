@@ -30,7 +30,7 @@ from tests.unit.raft.nodes import (
 )
 
 
-def test_a_leader_that_is_removed_transfers_leadership_to_the_new_voter_with_most_entries() -> None:
+def test_a_departing_leader_transfers_to_the_most_up_to_date_new_voter() -> None:
     """Thesis §4.2.2 and §3.10: the next leader, which stays a member, completes the change."""
     node = leader()
     node.change(RemoveMember(1))
@@ -44,7 +44,7 @@ def test_a_leader_that_is_removed_transfers_leadership_to_the_new_voter_with_mos
     assert node.core.last_index == 3, "no leader but a member appends the new membership"
 
 
-def test_a_leader_that_is_to_go_transfers_leadership_to_nobody_who_fell_silent() -> None:
+def test_a_departing_leader_does_not_transfer_to_an_unresponsive_node() -> None:
     """Thesis §3.10: node 3 has more entries, but has not replied for an election timeout."""
     node = leader()
     node.change(RemoveMember(1))
@@ -59,7 +59,7 @@ def test_a_leader_that_is_to_go_transfers_leadership_to_nobody_who_fell_silent()
     assert TimeoutNow(1, 1, 3) not in sent
 
 
-def test_a_leader_that_is_to_go_transfers_leadership_until_somebody_takes_it() -> None:
+def test_a_departing_leader_retries_the_transfer_until_it_succeeds() -> None:
     """Thesis §3.10: after a failed transfer the next node is tried: the first may be unable to lead."""
     node = leader()
     node.change(RemoveMember(1))
@@ -75,7 +75,7 @@ def test_a_leader_that_is_to_go_transfers_leadership_until_somebody_takes_it() -
             node.tick_after(1)
 
 
-def test_a_leader_that_is_to_go_serves_between_two_who_may_take_it() -> None:
+def test_a_departing_leader_accepts_proposals_between_transfer_attempts() -> None:
     """Thesis §3.10: proposals are rejected only during a transfer."""
     node = leader()
     node.change(RemoveMember(1))
@@ -90,7 +90,7 @@ def test_a_leader_that_is_to_go_serves_between_two_who_may_take_it() -> None:
     node.core.propose(b"x")
 
 
-def test_no_learner_is_handed_the_lead() -> None:
+def test_leadership_is_never_transferred_to_a_learner() -> None:
     """Thesis §3.10: a learner can't be elected, whether it is named or requests leadership itself."""
     node = with_learner()
     with pytest.raises(ValueError, match="another voter"):
@@ -99,7 +99,7 @@ def test_no_learner_is_handed_the_lead() -> None:
     node.core.propose(b"x")
 
 
-def test_a_leader_that_is_to_go_counts_no_vote_of_its_own_half() -> None:
+def test_a_departing_leader_does_not_count_itself_among_the_new_voters() -> None:
     """Thesis §4.2.2: it replicates entries, but does not count itself in the majority of the new voters."""
     node = leader()
     node.change(RemoveMember(1))
@@ -110,7 +110,7 @@ def test_a_leader_that_is_to_go_counts_no_vote_of_its_own_half() -> None:
     assert node.core.commit_index == 2
 
 
-def test_a_removed_follower_is_sent_entries_until_it_knows() -> None:
+def test_a_removed_follower_is_sent_entries_until_it_sees_its_removal() -> None:
     """Thesis §4.2.3: a node that has seen its removal does not campaign."""
     node = leader()
     node.change(RemoveMember(3))
@@ -127,7 +127,7 @@ def test_a_removed_follower_is_sent_entries_until_it_knows() -> None:
     assert node.core.peers == {2}
 
 
-def test_a_removed_follower_that_is_silent_is_forgotten_after_a_while() -> None:
+def test_an_unresponsive_removed_follower_is_eventually_dropped() -> None:
     """raftkv.raft.reconfiguration: after ten election timeouts, whatever else changes meanwhile."""
     node = leader()
     node.change(RemoveMember(3))
@@ -145,14 +145,14 @@ def test_a_removed_follower_that_is_silent_is_forgotten_after_a_while() -> None:
     assert node.core.peers == {2}
 
 
-def test_an_answer_of_somebody_forgotten_is_dropped() -> None:
+def test_a_reply_from_a_former_member_is_dropped() -> None:
     """Raft §6: the reply is late, since the node has left."""
     node = leader()
     node.step(AppendEntriesReply(1, 9, 1, 1, True, 1, 0, 0), HeartbeatReply(1, 9, 1, 1))
     assert not node.core.has_ready()
 
 
-def test_a_node_knows_that_it_is_removed_once_that_is_committed() -> None:
+def test_a_node_is_removed_once_its_removal_is_committed() -> None:
     """RaftCore.is_removed: an uncommitted removal can still be truncated from the log."""
     node = follower([1])
     node.step(brought(Membership((2, 3), newest_id=3)))
@@ -181,7 +181,7 @@ def test_a_voter_whose_removal_may_not_be_committed_may_campaign(commit: int, ro
     assert node.core.role is role
 
 
-def test_a_removed_nodes_votes_count_nothing() -> None:
+def test_votes_from_a_removed_node_do_not_count() -> None:
     """Raft §6: node 3 has left, so its vote does not help nodes 1 and 2."""
     node = Node([1, 1], applied=2, membership=Membership((1, 2), newest_id=3))
     node.tick_after(TIMEOUT_MS)

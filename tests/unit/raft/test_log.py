@@ -28,7 +28,7 @@ class WrittenLog:
         return [self.log.term_at(index) for index in range(1, self.log.last_index + 1)]
 
 
-def test_entries_that_match_are_kept_with_what_follows_them() -> None:
+def test_matching_entries_and_their_successors_are_kept() -> None:
     """Raft Figure 2, AppendEntries 3: only a conflict deletes entries. The message may be a late copy."""
     written = WrittenLog(1, 1, 2, 2)
     written.log.append_from_leader(entries_of(1, 2, first=2))
@@ -36,7 +36,7 @@ def test_entries_that_match_are_kept_with_what_follows_them() -> None:
     assert not written.log.has_work
 
 
-def test_a_conflict_cuts_the_entry_and_all_that_follow_it() -> None:
+def test_a_conflict_truncates_the_log_from_that_entry() -> None:
     """Raft Figure 2, AppendEntries 3 and 4."""
     written = WrittenLog(1, 1, 2, 2, 2)
     written.log.append_from_leader(entries_of(1, 3, first=2))
@@ -45,14 +45,14 @@ def test_a_conflict_cuts_the_entry_and_all_that_follow_it() -> None:
     assert written.log.last_term == 3
 
 
-def test_a_committed_entry_is_never_cut() -> None:
+def test_a_committed_entry_is_never_truncated() -> None:
     """Raft Figure 3, State Machine Safety: this would be a bug, not an invalid message."""
     written = WrittenLog(1, 1, applied=2)
     with pytest.raises(AssertionError, match="cannot truncate at 2, committed up to 2"):
         written.log.append_from_leader(entries_of(3, first=2))
 
 
-def test_cutting_takes_persistence_back() -> None:
+def test_truncation_lowers_the_persisted_index() -> None:
     """raft-rs: the persisted index decreases when entries are replaced."""
     written = WrittenLog(1, 1, 1)
     written.log.append_from_leader(entries_of(2, first=2))
@@ -61,7 +61,7 @@ def test_cutting_takes_persistence_back() -> None:
     assert written.log.persisted_index == 2
 
 
-def test_a_report_of_a_cut_write_counts_for_what_is_left_of_it() -> None:
+def test_a_truncated_write_persists_only_its_remaining_entries() -> None:
     """etcd: entries that are truncated during their write must not count as durable."""
     written = WrittenLog()
     written.log.append_from_leader(entries_of(1, 1, 1))
@@ -72,7 +72,7 @@ def test_a_report_of_a_cut_write_counts_for_what_is_left_of_it() -> None:
     assert written.log.persisted_index == 2
 
 
-def test_a_report_of_an_entry_cut_and_put_back_is_not_the_second_write() -> None:
+def test_a_truncated_and_restored_entry_is_not_persisted_by_its_first_write() -> None:
     """etcd's ABA problem: (1, 2) is written, replaced by (2, 2), and restored by a leader that had it."""
     written = WrittenLog(1)
     written.log.append_from_leader(entries_of(1, first=2))
@@ -88,7 +88,7 @@ def test_a_report_of_an_entry_cut_and_put_back_is_not_the_second_write() -> None
     assert written.log.persisted_index == 3
 
 
-def test_the_newest_of_several_finished_writes_may_be_reported_alone() -> None:
+def test_the_latest_of_several_finished_writes_may_be_reported_alone() -> None:
     """RaftCore.persisted: one fsync can cover several Readys."""
     written = WrittenLog()
     reports = []
@@ -100,7 +100,7 @@ def test_the_newest_of_several_finished_writes_may_be_reported_alone() -> None:
     assert written.log.persisted_index == 3
 
 
-def test_nothing_is_handed_out_to_apply_before_the_own_disk_has_it() -> None:
+def test_entries_are_not_applied_before_they_are_locally_durable() -> None:
     """Invariant: last_applied <= persisted, also on the leader."""
     written = WrittenLog()
     written.log.append_from_leader(entries_of(1, 1, 1))
@@ -113,7 +113,7 @@ def test_nothing_is_handed_out_to_apply_before_the_own_disk_has_it() -> None:
     assert not written.log.has_work
 
 
-def test_committed_entries_come_in_portions() -> None:
+def test_committed_entries_are_returned_in_batches() -> None:
     """RaftConfig.committed_bytes_max: at least one entry, and no more than the limit allows."""
     written = WrittenLog(1, 1, 1, 1)
     written.log.commit_to(4)

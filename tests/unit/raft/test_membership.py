@@ -89,13 +89,13 @@ def changes(draw: st.DrawFn) -> MembershipChange:
         ({"voters": tuple(range(1, MEMBERS_MAX + 2))}, f"at most {MEMBERS_MAX} members"),
     ],
 )
-def test_a_membership_that_contradicts_itself_is_refused(fields: dict[str, object], complaint: str) -> None:
+def test_a_membership_that_contradicts_itself_is_rejected(fields: dict[str, object], complaint: str) -> None:
     """A membership is checked when it is created, so decoded ones are checked as well."""
     with pytest.raises(ValueError, match=complaint):
         Membership(**fields)  # type: ignore[arg-type]
 
 
-def test_a_membership_tells_who_votes_and_who_belongs() -> None:
+def test_a_membership_reports_its_voters_and_members() -> None:
     """The properties of `Membership`."""
     joint = Membership((1, 4), outgoing=(1, 2), learners=(5,), addresses=((4, b"d:1"),), newest_id=5)
     assert joint.voter_ids == {1, 2, 4}
@@ -130,7 +130,7 @@ def test_the_initial_members_begin_with_the_highest_id() -> None:
 # --- changes ------------------------------------------------------------------------------------
 
 
-def test_a_new_member_gets_the_next_id_and_learns_first() -> None:
+def test_a_new_member_gets_the_next_id_and_starts_as_a_learner() -> None:
     """Thesis §4.2.1."""
     expected = replace(
         INITIAL,
@@ -142,7 +142,7 @@ def test_a_new_member_gets_the_next_id_and_learns_first() -> None:
     assert expected == WITH_LEARNER
 
 
-def test_a_promotion_is_joint_and_lets_the_replaced_voter_go() -> None:
+def test_a_promotion_is_joint_and_removes_the_replaced_voter() -> None:
     """Raft §6."""
     joint = changed(WITH_LEARNER, PromoteLearner(4))
     assert (joint.voters, joint.outgoing, joint.learners, joint.staged) == ((1, 3, 4), (1, 2, 3), (), ())
@@ -151,7 +151,7 @@ def test_a_promotion_is_joint_and_lets_the_replaced_voter_go() -> None:
     assert [node_id for node_id, _ in left.addresses] == [1, 3, 4]
 
 
-def test_a_promotion_leaves_alone_whom_another_learner_is_to_replace() -> None:
+def test_a_promotion_keeps_the_voter_that_another_learner_will_replace() -> None:
     """Staged.replaces: an old voter leaves when its own replacement becomes a voter."""
     both = changed(WITH_LEARNER, AddMember(b"e:1", replaces=3))
     joint = changed(both, PromoteLearner(4))
@@ -164,13 +164,13 @@ def test_a_removal_of_a_voter_is_joint_and_of_a_learner_is_not() -> None:
     assert changed(WITH_LEARNER, RemoveMember(4)) == replace(INITIAL, newest_id=4)
 
 
-def test_who_was_to_be_replaced_and_left_is_forgotten() -> None:
+def test_a_replacement_target_is_cleared_when_it_leaves() -> None:
     """leave_joint: the id of a former member refers to no node."""
     left = leave_joint(changed(WITH_LEARNER, RemoveMember(2)))
     assert left.staged == (Staged(4, NOBODY),)
 
 
-def test_a_move_changes_an_address_alone() -> None:
+def test_a_move_changes_only_the_address() -> None:
     """MoveMembers."""
     moved = changed(INITIAL, MoveMembers(((2, b"b:2"), (1, b"a:2"))))
     assert replace(moved, addresses=INITIAL.addresses) == INITIAL
@@ -192,7 +192,7 @@ def test_a_move_changes_an_address_alone() -> None:
         (PromoteLearner(9), "node 9 is not a learner"),
     ],
 )
-def test_what_cannot_be_done_is_refused(change: MembershipChange, complaint: str) -> None:
+def test_an_invalid_change_is_rejected(change: MembershipChange, complaint: str) -> None:
     """ChangeRefused."""
     with pytest.raises(ChangeRefused, match=complaint):
         changed(WITH_LEARNER, change)
@@ -242,7 +242,7 @@ def test_any_series_of_changes_keeps_the_rules(series: list[MembershipChange]) -
 
 
 @given(memberships())
-def test_a_membership_survives_its_bytes(membership: Membership) -> None:
+def test_a_membership_round_trips(membership: Membership) -> None:
     """encode_membership, decode_membership."""
     assert decode_membership(encode_membership(membership)) == membership
 
@@ -255,7 +255,7 @@ def test_a_membership_has_the_layout_of_the_docstring() -> None:
 
 
 @given(memberships(), st.data())
-def test_a_cut_membership_is_refused(membership: Membership, data: st.DataObject) -> None:
+def test_a_truncated_membership_is_rejected(membership: Membership, data: st.DataObject) -> None:
     """ProtocolError."""
     encoded = encode_membership(membership)
     with pytest.raises(ProtocolError):
@@ -263,7 +263,7 @@ def test_a_cut_membership_is_refused(membership: Membership, data: st.DataObject
 
 
 @given(memberships(), st.binary(min_size=1, max_size=8))
-def test_a_membership_with_something_behind_it_is_refused(membership: Membership, tail: bytes) -> None:
+def test_a_membership_with_trailing_bytes_is_rejected(membership: Membership, tail: bytes) -> None:
     """ProtocolError."""
     with pytest.raises(ProtocolError, match="trailing bytes after a membership"):
         decode_membership(encode_membership(membership) + tail)
@@ -294,7 +294,7 @@ def test_a_flipped_byte_raises_nothing_but_protocol_error(
 
 
 @pytest.mark.parametrize("position", [4, 8, 12, 16, 20])
-def test_a_list_longer_than_a_group_may_be_is_refused_unread(position: int) -> None:
+def test_an_oversized_list_is_rejected_before_it_is_read(position: int) -> None:
     """MEMBERS_MAX: no memory is allocated for a wrong count."""
     encoded = bytearray(encode_membership(Membership(())))
     encoded[position : position + 4] = (2**32 - 1).to_bytes(4, "big")

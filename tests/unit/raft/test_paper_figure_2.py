@@ -65,14 +65,14 @@ def peer_of(node: Node, node_id: int) -> PeerStatus:
 # --- state --------------------------------------------------------------------------------------
 
 
-def test_a_new_node_begins_with_nothing() -> None:
+def test_a_new_node_starts_empty() -> None:
     """Figure 2, State: currentTerm, commitIndex and lastApplied 0, votedFor null, an empty log."""
     core = Node().core
     assert (core.current_term, core.commit_index, core.last_applied, core.last_index) == (0, 0, 0, 0)
     assert (core.role, core.leader_id) == (FOLLOWER, NOBODY)
 
 
-def test_the_current_term_only_rises() -> None:
+def test_the_current_term_only_increases() -> None:
     """Figure 2, State, currentTerm: "increases monotonically"."""
     node = follower([1], term=5)
     for term in (4, 1):
@@ -98,20 +98,20 @@ def test_the_first_entry_has_index_1() -> None:
     assert node.take().entries == [Entry(1, 1, EMPTY, b"")]
 
 
-def test_last_applied_only_rises() -> None:
+def test_last_applied_only_increases() -> None:
     """Figure 2, State, lastApplied: "increases monotonically"."""
     node = leader([1, 1])
     with pytest.raises(AssertionError, match="applied index regressed from 3 to 2"):
         node.core.applied(2)
 
 
-def test_a_leader_begins_behind_its_log_and_knows_of_no_match() -> None:
+def test_a_new_leader_initializes_next_index_and_match_index() -> None:
     """Figure 2, State, nextIndex[] "initialized to leader last log index + 1", matchIndex[] to 0."""
     node = new_leader([1, 1, 1])
     assert [(peer.next_index, peer.match_index) for peer in node.core.status(0).peers] == [(4, 0), (4, 0)]
 
 
-def test_a_leader_begins_anew_after_each_election() -> None:
+def test_a_leader_reinitializes_progress_after_each_election() -> None:
     """Figure 2, State: "reinitialized after election"."""
     node = leader()
     assert peer_of(node, 2).match_index == 1
@@ -168,7 +168,7 @@ def test_a_vote_is_answered_with_the_current_term() -> None:
     assert node.settled_messages() == [RequestVoteReply(4, 1, 2, is_pre_vote=False, is_granted=True)]
 
 
-def test_a_vote_is_given_again_to_who_has_it() -> None:
+def test_a_vote_is_granted_again_to_the_same_candidate() -> None:
     """Figure 2, RequestVote RPC, receiver 2: "votedFor is null or candidateId".
 
     The first reply may be lost.
@@ -183,7 +183,7 @@ def test_a_vote_is_given_again_to_who_has_it() -> None:
 # --- rules for servers --------------------------------------------------------------------------
 
 
-def test_what_is_committed_is_applied_in_the_logs_order() -> None:
+def test_committed_entries_are_applied_in_log_order() -> None:
     """Figure 2, all servers: "increment lastApplied, apply log[lastApplied] to state machine"."""
     node = follower([1, 1, 1])
     node.step(Heartbeat(1, 2, 1, 2, 2))
@@ -209,7 +209,7 @@ def test_a_message_to_campaign_in_a_higher_term_raises_the_term_first() -> None:
     assert (node.core.role, node.core.current_term) == (CANDIDATE, 8)
 
 
-def test_a_follower_only_answers() -> None:
+def test_a_follower_only_responds() -> None:
     """Figure 2, followers: "respond to RPCs from candidates and leaders". They send nothing else."""
     node = follower([1])
     node.tick_after(1)
@@ -233,13 +233,13 @@ def test_a_candidate_raises_its_term_votes_for_itself_and_asks_all_others() -> N
     assert node.core.role is PRE_CANDIDATE
 
 
-def test_a_new_leader_is_heard_at_once() -> None:
+def test_a_new_leader_sends_appends_immediately() -> None:
     """Figure 2, leaders: "send initial empty AppendEntries RPCs". Here they contain the empty entry."""
     node = new_leader()
     assert [(type(msg), msg.to) for msg in node.take().messages] == [(AppendEntries, 2), (AppendEntries, 3)]
 
 
-def test_an_idle_leader_is_heard_before_anybody_campaigns() -> None:
+def test_an_idle_leader_sends_heartbeats_before_any_election_timeout() -> None:
     """Figure 2, leaders: "repeat during idle periods to prevent election timeouts"."""
     node = leader()
     for _ in range(TIMEOUT_MS // HEARTBEAT_MS):
@@ -259,7 +259,7 @@ def test_a_command_is_appended_and_comes_back_once_it_is_committed() -> None:
     assert node.take().committed_entries == ready.entries
 
 
-def test_a_follower_that_lacks_entries_is_sent_them_from_its_next_index_on() -> None:
+def test_a_lagging_follower_is_sent_entries_from_its_next_index() -> None:
     """Figure 2, leaders: "if last log index >= nextIndex for a follower". Other followers get no entries."""
     node = leader()
     node.settle()

@@ -44,7 +44,7 @@ def test_an_append_that_comes_twice_is_answered_twice_and_appended_once() -> Non
     assert node.core.last_index == 2
 
 
-def test_a_restarted_node_commits_anew_what_its_leader_says() -> None:
+def test_a_restarted_node_recovers_its_commit_index_from_the_leader() -> None:
     """Thesis §3.8: the commit index is not saved.
 
     It starts at the last entry that the state machine has applied.
@@ -92,7 +92,7 @@ def test_a_transfer_takes_its_steps_in_order() -> None:
 # --- chapter 4, membership ----------------------------------------------------------------------
 
 
-def test_a_follower_takes_entries_of_a_leader_that_it_does_not_know_as_a_member() -> None:
+def test_a_follower_accepts_entries_from_a_leader_outside_its_membership() -> None:
     """Thesis §4.1: a node accepts entries from any leader, whatever its own membership says."""
     node = Node([1], applied=1, membership=Membership((1, 2, 3), newest_id=3))
     node.step(AppendEntries(2, 9, 1, 1, 1, 0, 1, entries_of(2, first=2)))
@@ -100,14 +100,14 @@ def test_a_follower_takes_entries_of_a_leader_that_it_does_not_know_as_a_member(
     assert node.core.last_index == 2
 
 
-def test_a_node_that_knows_nobody_takes_entries() -> None:
+def test_a_node_without_a_membership_accepts_entries() -> None:
     """Thesis §4.1: otherwise no node could ever be added."""
     node = Node(voters=())
     node.step(AppendEntries(2, 2, 1, 0, 0, 0, 1, entries_of(2)))
     assert node.settled_messages() == [AppendEntriesReply(2, 1, 2, 1, True, 1, 0, 0)]
 
 
-def test_a_node_votes_for_a_candidate_that_it_does_not_know_as_a_member() -> None:
+def test_a_node_votes_for_a_candidate_outside_its_membership() -> None:
     """Thesis §4.1: a node votes for any candidate.
 
     Its vote may be needed for a majority of a newer membership.
@@ -118,7 +118,7 @@ def test_a_node_votes_for_a_candidate_that_it_does_not_know_as_a_member() -> Non
     assert [getattr(msg, "is_granted", None) for msg in node.settled_messages()] == [True]
 
 
-def test_a_new_server_joins_without_delaying_what_is_committed() -> None:
+def test_a_new_server_joins_without_delaying_commits() -> None:
     """Thesis §4.2.1, Figure 4.4 (a): while the new server catches up, only the old voters commit entries."""
     node = leader()
     node.change(AddMember(b""))

@@ -44,7 +44,7 @@ def test_a_match_ends_the_probing() -> None:
     assert (progress.state, progress.next_index, progress.has_space) == (PROBE, 7, True)
 
 
-def test_an_old_match_is_no_news() -> None:
+def test_a_stale_match_is_ignored() -> None:
     """Raft Figure 2, matchIndex: increases monotonically."""
     progress = new_progress()
     progress.maybe_match(6, 0)
@@ -61,7 +61,7 @@ def test_next_index_stays_above_the_match() -> None:
         progress.become_probe(6)
 
 
-def test_a_follower_that_needs_what_the_log_lost_gets_heartbeats_alone() -> None:
+def test_a_follower_that_needs_compacted_entries_gets_only_heartbeats() -> None:
     """Raft §7: until it has a snapshot. The other followers are not affected."""
     node = new_leader([1, 1, 1, 1], applied=4)
     node.settle()

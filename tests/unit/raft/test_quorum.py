@@ -62,7 +62,7 @@ def test_two_equal_halves_count_as_one() -> None:
     assert joint_value(reached, (voters, voters)) == joint_value(reached, (voters,)) == 6
 
 
-def test_a_half_that_is_lost_loses_the_election_whatever_the_other_says() -> None:
+def test_losing_either_half_loses_the_election() -> None:
     """Raft §6."""
     voter_sets = ((1, 2), (3, 4))
     assert joint_vote_result({1: True, 2: True}, voter_sets) is PENDING

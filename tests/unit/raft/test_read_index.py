@@ -60,7 +60,7 @@ def after_lease() -> Node:
 # --- ReadIndex at the leader --------------------------------------------------------------------
 
 
-def test_a_read_waits_for_a_majority_to_acknowledge_a_round_begun_after_it() -> None:
+def test_a_read_waits_for_a_quorum_to_acknowledge_a_round_begun_after_it() -> None:
     """Thesis §6.4, steps 2 and 3."""
     node = leader()
     node.read(77)
@@ -85,7 +85,7 @@ def test_reads_of_one_iteration_share_a_round() -> None:
     assert node.take() == Ready(read_states=[ReadState(3, 1)])
 
 
-def test_an_answer_to_a_later_round_answers_the_earlier_ones() -> None:
+def test_a_reply_to_a_later_round_confirms_the_earlier_ones() -> None:
     """HeartbeatReply.round: messages can be lost.
 
     A node that follows later has also followed at the time of the request.
@@ -99,7 +99,7 @@ def test_an_answer_to_a_later_round_answers_the_earlier_ones() -> None:
     assert node.take() == Ready(read_states=[ReadState(1, 1)])
 
 
-def test_an_append_answer_acknowledges_its_round_too() -> None:
+def test_an_append_reply_also_acknowledges_its_round() -> None:
     """AppendEntries.round: a reply to any message of the round confirms the leader."""
     node = leader()
     node.read(1)
@@ -144,7 +144,7 @@ def test_a_read_before_the_terms_first_commit_waits_for_that_entry() -> None:
     assert node.take().read_states == [ReadState(5, 3)]
 
 
-def test_reads_of_a_leader_that_steps_down_are_refused() -> None:
+def test_reads_of_a_leader_that_steps_down_are_rejected() -> None:
     """ReadState.index: the reads can no longer be confirmed. Followers are notified as well."""
     node = after_lease()
     node.settle()
@@ -178,7 +178,7 @@ def test_waiting_reads_are_bounded() -> None:
     assert node.take().read_states == [ReadState(3, 0)]
 
 
-def test_a_lone_voter_reads_at_once() -> None:
+def test_a_sole_voter_reads_immediately() -> None:
     """Thesis §6.4: the voter is its own majority."""
     node = Node(voters=(1,))
     node.tick_after(0)
@@ -188,7 +188,7 @@ def test_a_lone_voter_reads_at_once() -> None:
     assert node.take() == Ready(read_states=[ReadState(1, 1), ReadState(2, 1)])
 
 
-def test_a_round_that_never_began_is_no_answer() -> None:
+def test_a_reply_for_an_unstarted_round_does_not_count() -> None:
     """HeartbeatReply.round: a correct follower only returns rounds that it has received."""
     node = leader()
     with pytest.raises(ProtocolError, match="acknowledged future round 9 > 1"):
@@ -198,7 +198,7 @@ def test_a_round_that_never_began_is_no_answer() -> None:
 # --- ReadIndex at a follower --------------------------------------------------------------------
 
 
-def test_a_follower_asks_its_leader() -> None:
+def test_a_follower_requests_the_read_index_from_its_leader() -> None:
     """Thesis §6.4, last paragraphs. The commit index in the reply is used like that in a heartbeat."""
     node = follower([1, 1])
     node.read(7)
@@ -210,7 +210,7 @@ def test_a_follower_asks_its_leader() -> None:
     assert [entry.index for entry in ready.committed_entries] == [1]
 
 
-def test_an_answer_twice_or_to_another_incarnation_is_dropped() -> None:
+def test_a_duplicate_reply_or_one_for_another_incarnation_is_dropped() -> None:
     """A restarted node restarts its request numbering.
 
     An old reply could be older than the request with its number.
@@ -225,7 +225,7 @@ def test_an_answer_twice_or_to_another_incarnation_is_dropped() -> None:
     assert node.take() == Ready(read_states=[ReadState(7, 1)])
 
 
-def test_a_follower_without_a_leader_refuses() -> None:
+def test_a_follower_without_a_leader_rejects_reads() -> None:
     """NotLeader(NOBODY): there is no node to ask."""
     node = Node([1])
     with pytest.raises(NotLeader) as refused:
@@ -233,7 +233,7 @@ def test_a_follower_without_a_leader_refuses() -> None:
     assert refused.value.leader_id == NOBODY
 
 
-def test_reads_at_a_lost_leader_are_refused() -> None:
+def test_reads_at_a_lost_leader_are_rejected() -> None:
     """ReadState.index: at a new term, at an election, and if the old leader rejects the read."""
     node = follower([1])
     node.read(1)
@@ -252,7 +252,7 @@ def test_reads_at_a_lost_leader_are_refused() -> None:
     assert node.take() == Ready(read_states=[ReadState(1, 0)])
 
 
-def test_a_followers_oldest_unanswered_read_makes_room() -> None:
+def test_a_followers_oldest_pending_read_is_evicted() -> None:
     """RaftConfig.pending_reads_max: the oldest request was most likely lost."""
     node = follower([1], pending_reads_max=2)
     for context in (1, 2, 3):
@@ -270,14 +270,14 @@ def test_a_leader_answers_followers_after_a_round() -> None:
     assert node.take() == Ready(messages=[ReadIndexReply(1, 1, 3, 42, 1, 1)])
 
 
-def test_a_leader_answers_followers_at_once_under_its_lease() -> None:
+def test_a_leader_answers_followers_immediately_under_its_lease() -> None:
     """Thesis §6.4.1: the lease replaces the round."""
     node = leader()
     node.step(ReadIndexRequest(1, 3, 1, 42))
     assert node.take() == Ready(messages=[ReadIndexReply(1, 1, 3, 42, 1, 1)])
 
 
-def test_an_answer_commits_no_more_than_the_asker_has() -> None:
+def test_a_reply_commits_no_more_than_the_requester_has() -> None:
     """ReadIndexReply.leader_commit: after its match index, the follower's log may differ."""
     node = leader()
     node.core.propose(b"a")
@@ -288,7 +288,7 @@ def test_an_answer_commits_no_more_than_the_asker_has() -> None:
     assert node.take() == Ready(messages=[ReadIndexReply(1, 1, 3, 42, 2, 1)])
 
 
-def test_a_follower_that_asks_was_heard() -> None:
+def test_a_read_request_counts_as_follower_contact() -> None:
     """Thesis §6.2: any message of the term shows that its sender follows this leader."""
     node = leader()
     for _ in range(20):
@@ -298,7 +298,7 @@ def test_a_follower_that_asks_was_heard() -> None:
     assert node.core.role is LEADER
 
 
-def test_who_does_not_lead_refuses_a_followers_read() -> None:
+def test_a_non_leader_rejects_a_followers_read() -> None:
     """ReadIndexReply.read_index is 0. If the follower's term is lower, the reply has this node's term."""
     node = follower([1], term=3)
     node.step(ReadIndexRequest(3, 3, 1, 42), ReadIndexRequest(2, 3, 1, 43))
@@ -370,7 +370,7 @@ def test_a_lease_ends_with_the_leadership() -> None:
     assert not node.lease_is_valid()
 
 
-def test_a_lease_of_an_earlier_term_is_worth_nothing() -> None:
+def test_a_lease_from_an_earlier_term_is_invalid() -> None:
     """Thesis §6.4.1: other nodes may have been leader in between."""
     node = leader()
     assert node.lease_is_valid()
@@ -383,7 +383,7 @@ def test_a_lease_of_an_earlier_term_is_worth_nothing() -> None:
     assert not node.lease_is_valid()
 
 
-def test_a_lone_voter_always_holds_its_lease() -> None:
+def test_a_sole_voter_always_holds_its_lease() -> None:
     """Thesis §6.4.1: no other node can be elected."""
     node = Node(voters=(1,))
     node.tick_after(0)
@@ -394,7 +394,7 @@ def test_a_lone_voter_always_holds_its_lease() -> None:
     assert node.lease_is_valid()
 
 
-def test_clocks_that_drift_at_will_allow_no_lease() -> None:
+def test_unbounded_clock_drift_disables_leases() -> None:
     """RaftConfig.clock_drift_percent: with 100, all reads use ReadIndex."""
     node = leader(clock_drift_percent=100)
     assert not node.lease_is_valid()

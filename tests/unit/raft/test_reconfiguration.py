@@ -70,7 +70,7 @@ def test_a_membership_counts_at_a_follower_as_soon_as_it_is_appended() -> None:
     assert node.core.committed_membership == INITIAL
 
 
-def test_a_membership_falls_with_its_entry() -> None:
+def test_a_membership_is_reverted_when_its_entry_is_truncated() -> None:
     """Raft §6: the entry is truncated, so the previous membership is the latest again."""
     node = follower([1])
     node.step(brought(WITHOUT_3))
@@ -110,7 +110,7 @@ def test_a_restarted_node_has_older_memberships_from_its_state() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\0" * 23, encode_membership(INITIAL) + b"\0"])
-def test_a_membership_that_is_none_is_refused_with_its_append(payload: bytes) -> None:
+def test_an_append_with_an_invalid_membership_is_rejected(payload: bytes) -> None:
     """ProtocolError: the whole message is refused."""
     node = follower([1])
     entries = [*entries_of(1, first=2), Entry(1, 3, MEMBERSHIP, payload)]
@@ -129,7 +129,9 @@ def test_a_membership_that_is_none_is_refused_with_its_append(payload: bytes) ->
         (MoveMembers(((2, b"b:1"),)), Membership((1, 2, 3), addresses=((2, b"b:1"),), newest_id=3)),
     ],
 )
-def test_a_change_of_no_voter_is_one_entry(change: MembershipChange, membership: Membership) -> None:
+def test_a_change_that_keeps_the_voters_is_one_entry(
+    change: MembershipChange, membership: Membership
+) -> None:
     """Raft §6: the majority does not change, so no joint membership is needed."""
     node = leader()
     node.change(change)
@@ -216,7 +218,7 @@ def test_the_next_leader_leaves_a_joint_membership_that_it_finds() -> None:
 
 
 @pytest.mark.parametrize("heard", [(2, 3), (4, 5)])
-def test_a_joint_leader_needs_both_halves_to_be_heard(heard: tuple[int, int]) -> None:
+def test_a_joint_leader_needs_replies_from_both_halves(heard: tuple[int, int]) -> None:
     """Thesis §6.2: check-quorum uses the same majorities as elections."""
     node = elected_with(Membership((1, 4, 5), outgoing=(1, 2, 3), newest_id=5))
     node.wait(TIMEOUT_MS - 1)
@@ -250,7 +252,7 @@ def test_a_joint_lease_needs_both_halves() -> None:
     assert node.lease_is_valid()
 
 
-def test_a_group_that_shrinks_to_one_goes_on_alone() -> None:
+def test_a_group_that_shrinks_to_one_continues_alone() -> None:
     """Raft §6: the only voter of the new membership commits entries alone."""
     node = leader(voters=(1, 2))
     node.change(RemoveMember(2))
@@ -314,7 +316,7 @@ def test_no_change_to_voters_without_a_live_majority() -> None:
     node.change(RemoveMember(3))
 
 
-def test_a_refused_change_leaves_no_trace() -> None:
+def test_a_rejected_change_leaves_no_trace() -> None:
     """ChangeRefused: the group does not change."""
     node = leader()
     with pytest.raises(ChangeRefused, match="node 9 is not a member"):
@@ -333,7 +335,7 @@ def test_a_leader_that_has_yet_to_commit_in_its_term_defers_a_change() -> None:
 # --- learners -----------------------------------------------------------------------------------
 
 
-def test_a_new_member_is_probed_at_once_though_nothing_is_proposed() -> None:
+def test_a_new_member_is_probed_immediately_though_nothing_is_proposed() -> None:
     """Thesis §4.2.1: the leader sends it the entry that adds it, and the reply shows where its log ends."""
     node = leader()
     node.change(AddMember(b""))
@@ -400,7 +402,7 @@ def test_a_learner_may_lack_some_entries(lag: int, is_promoted: bool) -> None:
     assert node.core.membership.is_joint == is_promoted
 
 
-def test_a_learner_that_has_fallen_silent_is_not_promoted() -> None:
+def test_an_unresponsive_learner_is_not_promoted() -> None:
     """Thesis §4.2.1: an unresponsive voter could not contribute to a quorum."""
     node = leader()
     node.change(AddMember(b""))
@@ -413,7 +415,7 @@ def test_a_learner_that_has_fallen_silent_is_not_promoted() -> None:
     assert node.core.membership.learners == (4,)
 
 
-def test_a_learner_that_lags_is_not_promoted_by_hand() -> None:
+def test_a_learner_that_lags_is_not_promoted_manually() -> None:
     """Thesis §4.2.1."""
     node = with_learner()
     with pytest.raises(ChangeRefused, match="node 4 has not caught up"):

@@ -67,7 +67,7 @@ def appends_to(node: Node, peer: int) -> list[AppendEntries]:
 # --- follower -----------------------------------------------------------------------------------
 
 
-def test_a_follower_answers_once_its_disk_has_the_entries() -> None:
+def test_a_follower_replies_once_the_entries_are_durable() -> None:
     """Raft Figure 2: "updated on stable storage before responding to RPCs". This includes the term."""
     node = Node([1])
     entries = entries_of(3, 3, first=2)
@@ -78,7 +78,7 @@ def test_a_follower_answers_once_its_disk_has_the_entries() -> None:
     assert (node.core.role, node.core.leader_id) == (FOLLOWER, 2)
 
 
-def test_a_copy_of_entries_on_their_way_to_the_disk_is_not_answered_before_they_are_there() -> None:
+def test_a_duplicate_append_is_not_acknowledged_before_its_entries_are_durable() -> None:
     """Raft Figure 2: the second reply promises as much as the first one."""
     node = Node()
     msg = append(1, (0, 0), entries_of(1))
@@ -88,14 +88,14 @@ def test_a_copy_of_entries_on_their_way_to_the_disk_is_not_answered_before_they_
     assert node.take() == Ready(messages_after_persist=[success(1, 1)])
 
 
-def test_an_append_behind_a_gap_is_rejected_with_where_the_log_ends() -> None:
+def test_an_append_after_a_gap_is_rejected_with_the_end_of_the_log() -> None:
     """Raft Figure 2, AppendEntries 2. A rejection promises nothing, so it is sent immediately."""
     node = follower([1, 1])
     node.step(append(1, (1, 5), entries_of(1, first=6)))
     assert node.take() == Ready(messages=[failure(1, 5, conflict_index=3, conflict_term=0)])
 
 
-def test_an_append_behind_another_term_is_rejected_with_that_terms_first_entry() -> None:
+def test_an_append_with_a_term_conflict_is_rejected_with_that_terms_first_entry() -> None:
     """Raft §5.3, last paragraphs: one round trip per term instead of one per entry."""
     node = follower([1, 2, 2, 2], term=4)
     node.step(append(4, (3, 4), entries_of(4, first=5)))
@@ -111,7 +111,7 @@ def test_a_conflicting_suffix_is_replaced() -> None:
     assert node.core.last_index == 3
 
 
-def test_an_old_append_does_not_cut_what_came_after_it() -> None:
+def test_a_stale_append_does_not_truncate_later_entries() -> None:
     """Raft Figure 2, AppendEntries 3: "if an existing entry conflicts". The reply covers its own entries."""
     node = follower()
     node.step(append(1, (0, 0), entries_of(1, 1, 1)))
@@ -152,14 +152,14 @@ def test_a_follower_applies_only_what_its_own_disk_has() -> None:
     assert node.take() == Ready(committed_entries=entries)
 
 
-def test_a_heartbeat_commits_and_is_answered_at_once() -> None:
+def test_a_heartbeat_commits_and_is_answered_immediately() -> None:
     """Raft Figure 2, commitIndex. The reply contains the contact round."""
     node = follower([1, 1])
     node.step(Heartbeat(1, 2, 1, 2, 17))
     assert node.take() == Ready(messages=[HeartbeatReply(1, 1, 2, 17)], committed_entries=entries_of(1, 1))
 
 
-def test_the_commit_index_never_falls() -> None:
+def test_the_commit_index_never_decreases() -> None:
     """Raft Figure 2, commitIndex: "increases monotonically". Heartbeats can arrive out of order."""
     node = follower([1, 1])
     node.step(Heartbeat(1, 2, 1, 2, 17), Heartbeat(1, 2, 1, 1, 16), append(1, (1, 2), [], commit=0))
@@ -174,7 +174,7 @@ def test_a_heartbeat_of_an_old_term_commits_nothing() -> None:
     assert node.core.commit_index == 0
 
 
-def test_a_leader_that_knows_more_entries_here_than_there_are_is_refused() -> None:
+def test_a_commit_index_beyond_the_local_log_is_rejected() -> None:
     """Raft Figure 2: this node never acknowledged these entries, or its disk has lost them."""
     node = follower([1])
     with pytest.raises(StateLost, match="has lost entry 9, which it had acknowledged to node 2"):
@@ -185,14 +185,14 @@ def test_a_leader_that_knows_more_entries_here_than_there_are_is_refused() -> No
     "entries",
     [entries_of(1, first=3), entries_of(1, 1, first=2)[::-1], entries_of(2, first=2), entries_of(0, first=2)],
 )
-def test_entries_that_do_not_follow_each_other_are_refused(entries: list[Entry]) -> None:
+def test_non_consecutive_entries_are_rejected(entries: list[Entry]) -> None:
     """Raft §5.3: indexes increase by one. Terms never decrease, and are at most the leader's."""
     node = follower([1])
     with pytest.raises(ProtocolError, match="node 2 sent entry"):
         node.step(append(1, (1, 1), entries))
 
 
-def test_a_leader_that_lacks_a_committed_entry_stops_the_node() -> None:
+def test_a_leader_missing_a_committed_entry_stops_the_node() -> None:
     """Raft Figure 3, Leader Completeness: no later entry could be trusted."""
     node = follower([1, 1], applied=2)
     with pytest.raises(HistoryDiverged):
@@ -239,7 +239,7 @@ def test_only_a_leader_takes_proposals() -> None:
     assert refused.value.leader_id == 2
 
 
-def test_appends_follow_each_other_without_waiting_within_the_window() -> None:
+def test_appends_are_pipelined_within_the_window() -> None:
     """Thesis §10.2.2, pipelining; RaftConfig.inflight_messages_max."""
     node = leader(inflight_messages_max=2)
     sent = []
@@ -294,7 +294,7 @@ def test_a_shorter_log_is_probed_from_its_end() -> None:
     assert [entry.index for entry in probe.entries] == [2, 3, 4, 5]
 
 
-def test_a_term_that_the_leader_lacks_is_skipped_whole() -> None:
+def test_a_term_missing_from_the_leaders_log_is_skipped_entirely() -> None:
     """Raft §5.3, last paragraphs: Figure 7 (f)."""
     node = new_leader([1, 1, 1, 4, 4, 5, 5])
     node.settle()
@@ -322,7 +322,7 @@ def test_next_index_never_falls_to_the_match() -> None:
     assert [msg.prev_log_index for msg in appends_to(node, 2)] == [1]
 
 
-def test_a_rejection_of_an_earlier_probe_is_old_news() -> None:
+def test_a_rejection_of_an_earlier_probe_is_ignored() -> None:
     """Raft §5.3: messages can be duplicated and arrive in any order."""
     node = new_leader([1, 1, 1, 1])
     node.settle()
@@ -333,7 +333,7 @@ def test_a_rejection_of_an_earlier_probe_is_old_news() -> None:
     assert appends_to(node, 2) == []
 
 
-def test_a_rejection_that_points_ahead_is_refused() -> None:
+def test_a_rejection_that_points_ahead_is_invalid() -> None:
     """Raft §5.3: the conflict is at the requested entry or before it."""
     node = new_leader([1, 1])
     node.settle()
@@ -341,7 +341,7 @@ def test_a_rejection_that_points_ahead_is_refused() -> None:
         node.step(rejection(node, 2, 2, conflict_index=3, conflict_term=0))
 
 
-def test_an_answer_to_an_older_term_says_nothing_of_the_logs() -> None:
+def test_a_reply_to_an_older_term_does_not_change_progress() -> None:
     """Raft Figure 2, AppendEntries 1: the reply may be late, and reach the next leadership of the same node.
 
     It has the new term, because the follower has already adopted it from this node's RequestVote.
@@ -354,7 +354,7 @@ def test_an_answer_to_an_older_term_says_nothing_of_the_logs() -> None:
     assert not node.core.has_ready()
 
 
-def test_an_answer_for_what_was_never_sent_is_refused() -> None:
+def test_a_reply_for_unsent_entries_is_rejected() -> None:
     """Raft Figure 2, matchIndex: otherwise the leader would commit an entry that does not exist."""
     node = leader()
     with pytest.raises(ProtocolError, match="acknowledged entry 7"):
@@ -384,7 +384,7 @@ def test_a_lost_probe_is_sent_again() -> None:
     assert [msg.prev_log_index for msg in appends_to(node, 2)] == [1]
 
 
-def test_a_large_entry_is_not_sent_again_while_it_may_be_on_its_way() -> None:
+def test_a_large_entry_is_not_sent_again_while_it_may_be_in_flight() -> None:
     """TRANSFER_NS_PER_MB: a busy cluster sent each entry of 15 MB up to four times."""
     node = leader()
     node.core.propose(bytes(10 << 20))
@@ -398,7 +398,7 @@ def test_a_large_entry_is_not_sent_again_while_it_may_be_on_its_way() -> None:
         assert len(appends_to(node, 2)) == 1
 
 
-def test_the_timeout_counts_from_the_oldest_append_under_way() -> None:
+def test_the_timeout_counts_from_the_oldest_append_in_flight() -> None:
     """Raft §5.3: later messages don't restart the timeout of the lost one."""
     node = leader()
     for _ in range(2):
@@ -435,7 +435,7 @@ def test_a_late_success_from_before_a_probe_moves_the_next_index_too() -> None:
     assert node.core.status(node.now_ns).peers[0].next_index == 5
 
 
-def test_a_late_rejection_of_what_matches_since_is_old_news() -> None:
+def test_a_late_rejection_of_matched_entries_is_ignored() -> None:
     """Raft Figure 2, matchIndex: no second probe is sent."""
     node = leader()
     node.core.propose(b"a")
@@ -484,7 +484,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     assert node.core.commit_index == 3
 
 
-def test_an_answer_twice_is_one_answer() -> None:
+def test_a_duplicate_reply_counts_once() -> None:
     """Raft §5.3: a majority of servers, not of messages."""
     node = leader(voters=(1, 2, 3, 4, 5))
     node.core.propose(b"a")
@@ -493,7 +493,7 @@ def test_an_answer_twice_is_one_answer() -> None:
     assert node.core.commit_index == 1
 
 
-def test_a_report_of_a_write_that_a_new_leader_cut_commits_nothing() -> None:
+def test_a_write_truncated_by_a_new_leader_commits_nothing() -> None:
     """etcd: a former leader's write ends after its entries were replaced."""
     node = leader()
     node.core.propose(b"a")
@@ -506,7 +506,7 @@ def test_a_report_of_a_write_that_a_new_leader_cut_commits_nothing() -> None:
     assert node.core.persisted_index == 2
 
 
-def test_too_many_uncommitted_bytes_refuse_proposals() -> None:
+def test_too_many_uncommitted_bytes_reject_proposals() -> None:
     """RaftConfig.uncommitted_bytes_max: a single larger proposal is accepted. Commits free space."""
     node = leader(uncommitted_bytes_max=10)
     node.core.propose(b"x" * 50)
@@ -520,7 +520,7 @@ def test_too_many_uncommitted_bytes_refuse_proposals() -> None:
         node.core.propose(b"z")
 
 
-def test_an_entry_that_no_peer_would_accept_is_refused() -> None:
+def test_an_entry_that_no_peer_would_accept_is_rejected() -> None:
     """RaftConfig.entry_bytes_max: such an entry in the log would block all later ones."""
     node = leader(entry_bytes_max=10)
     with pytest.raises(EntryTooLarge, match=r"entry of 11 bytes exceeds entry_bytes_max \(10\)"):
@@ -552,7 +552,7 @@ def test_a_heartbeat_commits_no_more_than_the_follower_has() -> None:
     assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 2, 1), Heartbeat(1, 1, 3, 1, 2, 1)])
 
 
-def test_an_idle_follower_learns_of_a_commit_at_the_next_tick() -> None:
+def test_an_idle_follower_is_notified_of_a_commit_at_the_next_tick() -> None:
     """Contract of `tick`: the follower does not have to wait for the next heartbeat. It is notified once."""
     node = leader()
     node.core.propose(b"a")
@@ -582,7 +582,7 @@ def test_a_commit_that_an_append_carried_needs_no_heartbeat() -> None:
     assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 3, 1, 1)])
 
 
-def test_a_status_shows_what_the_leader_knows() -> None:
+def test_the_leader_status_shows_follower_progress() -> None:
     """RaftStatus: node 2 replied 5 ms ago, node 3 never."""
     node = new_leader([1])
     node.settle()

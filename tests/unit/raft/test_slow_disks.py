@@ -38,7 +38,7 @@ def test_a_node_does_not_campaign_before_its_vote_is_durable() -> None:
     assert node.core.role is PRE_CANDIDATE
 
 
-def test_a_node_whose_term_is_not_durable_gives_up_a_silent_leader() -> None:
+def test_a_node_whose_term_is_not_durable_abandons_an_unresponsive_leader() -> None:
     """Clients see that there is no leader, although this node can't campaign."""
     node = follower([1])
     node.step(Heartbeat(2, 3, 1, 0, 1))

@@ -66,7 +66,7 @@ def success(node: Node, match_index: int) -> AppendEntriesReply:
 # --- leader -------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_lacks_what_is_gone_is_to_get_a_snapshot() -> None:
+def test_a_follower_that_needs_compacted_entries_gets_a_snapshot() -> None:
     """Raft §7: "when the leader has already discarded the next log entry that it needs to send"."""
     node = leader_without(3)
     assert node.take() == Ready(snapshots_wanted=[3])
@@ -80,7 +80,7 @@ def test_a_follower_whose_next_entry_is_still_there_gets_entries() -> None:
     assert [type(msg) for msg in sent] == [AppendEntries]
 
 
-def test_a_snapshot_is_wanted_once_and_only_heartbeats_go_meanwhile() -> None:
+def test_a_snapshot_is_requested_once_and_only_heartbeats_are_sent_meanwhile() -> None:
     """Ready.snapshots_wanted: until `snapshot_ended`."""
     node = leader_without(3)
     node.settle()
@@ -103,7 +103,7 @@ def test_a_snapshot_that_arrived_is_followed_by_entries() -> None:
 
 
 @pytest.mark.parametrize("first_index", [3, 7])
-def test_a_snapshot_of_everything_is_followed_by_the_question_whether_it_is_there(first_index: int) -> None:
+def test_a_snapshot_of_the_whole_log_is_followed_by_a_probe(first_index: int) -> None:
     """RaftCore.snapshot_ended: only the follower's own reply counts, even if the log has no entry to send."""
     node = leader_without(first_index)
     node.settle()
@@ -116,7 +116,7 @@ def test_a_snapshot_of_everything_is_followed_by_the_question_whether_it_is_ther
     assert state_of(node, 3) == ("replicate", 7)
 
 
-def test_the_question_after_a_snapshot_of_everything_is_repeated() -> None:
+def test_the_probe_after_a_snapshot_of_the_whole_log_is_retried() -> None:
     """Thesis §10.2.1: the message or its reply can be lost, and there may be no write for hours."""
     node = leader_without(7)
     node.settle()
@@ -129,7 +129,7 @@ def test_the_question_after_a_snapshot_of_everything_is_repeated() -> None:
     assert (msg.to, msg.prev_log_index, msg.entries) == (3, 6, [])
 
 
-def test_who_has_not_a_snapshot_of_everything_gets_another() -> None:
+def test_a_follower_that_missed_a_snapshot_of_the_whole_log_gets_another() -> None:
     """RaftCore.snapshot_ended: the report of its arrival was wrong."""
     node = leader_without(7)
     node.settle()
@@ -139,7 +139,7 @@ def test_who_has_not_a_snapshot_of_everything_gets_another() -> None:
     assert node.take().snapshots_wanted == [3]
 
 
-def test_a_snapshot_that_failed_is_wanted_again() -> None:
+def test_a_failed_snapshot_is_requested_again() -> None:
     """RaftCore.snapshot_ended with 0."""
     node = leader_without(3)
     node.settle()
@@ -155,7 +155,7 @@ def test_a_snapshot_that_is_too_old_by_now_is_followed_by_another() -> None:
     assert node.take().snapshots_wanted == [3]
 
 
-def test_a_followers_word_ends_a_snapshot_as_well() -> None:
+def test_a_followers_acknowledgment_also_ends_a_snapshot() -> None:
     """Raft §7: whichever node sent it. The leader continues with the entries after the match."""
     node = leader_without(3)
     node.settle()
@@ -165,7 +165,7 @@ def test_a_followers_word_ends_a_snapshot_as_well() -> None:
     assert state_of(node, 3)[0] == "replicate"
 
 
-def test_a_followers_word_that_leaves_a_gap_ends_nothing() -> None:
+def test_an_acknowledgment_that_leaves_a_gap_does_not_end_a_snapshot() -> None:
     """Raft §7: the follower still needs compacted entries."""
     node = leader_without(5)
     node.settle()
@@ -175,7 +175,7 @@ def test_a_followers_word_that_leaves_a_gap_ends_nothing() -> None:
     assert state_of(node, 3) == ("replicate", 5)
 
 
-def test_the_end_of_a_snapshot_that_nobody_waits_for_is_no_news() -> None:
+def test_an_unexpected_snapshot_completion_is_ignored() -> None:
     """RaftCore.snapshot_ended: for a member in another state, for another node, or on a follower."""
     node = leader()
     node.core.snapshot_ended(2, 1)
@@ -186,7 +186,7 @@ def test_the_end_of_a_snapshot_that_nobody_waits_for_is_no_news() -> None:
     assert not node.core.has_ready()
 
 
-def test_a_conflict_whose_term_is_gone_is_probed_where_the_follower_says() -> None:
+def test_a_conflict_in_a_compacted_term_is_probed_at_the_followers_hint() -> None:
     """Raft §5.3, last paragraphs: this leads to an entry before the log, so the follower needs a snapshot."""
     node = new_leader([1, 2, 2, 2], applied=4, log_cache_bytes_max=0)
     node.log.compact(3)
@@ -198,7 +198,7 @@ def test_a_conflict_whose_term_is_gone_is_probed_where_the_follower_says() -> No
 # --- follower -----------------------------------------------------------------------------------
 
 
-def test_a_snapshot_takes_the_place_of_a_log_that_ends_before_it() -> None:
+def test_a_snapshot_replaces_a_log_that_ends_before_it() -> None:
     """Raft §7, Figure 13, 7: "discard the entire log". The leader gets a reply when this is done."""
     node = follower([1, 1], term=2)
     assert node.core.restore(EntryId(2, 9), MEMBERS)
@@ -209,14 +209,14 @@ def test_a_snapshot_takes_the_place_of_a_log_that_ends_before_it() -> None:
     assert node.core.membership == node.core.committed_membership == MEMBERS
 
 
-def test_a_snapshot_takes_the_place_of_a_log_that_contradicts_it() -> None:
+def test_a_snapshot_replaces_a_log_that_contradicts_it() -> None:
     """Raft §7, Figure 13, 6: an entry with the same index and another term does not match."""
     node = follower([1, 1, 1, 1, 1], term=2)
     assert node.core.restore(EntryId(2, 3), MEMBERS)
     assert node.core.last_index == 3
 
 
-def test_a_snapshot_keeps_what_follows_it() -> None:
+def test_a_snapshot_retains_later_entries() -> None:
     """Raft §7, Figure 13, 6: "retain log entries following it". They may have been acknowledged."""
     node = follower([1, 1, 1, 1, 1])
     assert not node.core.restore(EntryId(1, 3), MEMBERS)
@@ -227,14 +227,14 @@ def test_a_snapshot_keeps_what_follows_it() -> None:
     assert node.core.membership.voters == (1, 2, 3), "its own log says who belongs to the group"
 
 
-def test_an_old_snapshot_is_answered_and_goes() -> None:
+def test_an_old_snapshot_is_acknowledged_and_discarded() -> None:
     """RaftCore.restore: the leader waits for the confirmation that this node has these entries."""
     node = follower([1, 1, 1], applied=3)
     assert not node.core.restore(EntryId(1, 2), MEMBERS)
     assert node.take() == Ready(messages_after_persist=[success(node, 2)])
 
 
-def test_a_snapshot_of_a_later_term_than_this_node_knows_is_left() -> None:
+def test_a_snapshot_from_a_future_term_is_ignored() -> None:
     """Raft Figure 2: the current term is never below the log's last term.
 
     A message of the new term comes first.
@@ -251,7 +251,7 @@ def test_a_leader_restores_nothing() -> None:
     assert (node.core.role, node.core.last_index) == (LEADER, 1)
 
 
-def test_nobody_is_answered_where_no_leader_is_known() -> None:
+def test_a_snapshot_is_not_acknowledged_without_a_known_leader() -> None:
     """RaftCore.restore: the next leader will probe this node."""
     node = Node([1])
     assert node.core.restore(EntryId(1, 9), MEMBERS)
@@ -312,7 +312,7 @@ def test_entries_follow_a_snapshot() -> None:
     assert node.core.commit_index == 10
 
 
-def test_entries_behind_a_gap_are_rejected() -> None:
+def test_entries_after_a_gap_are_rejected() -> None:
     """Raft §5.3: the log ends with the snapshot."""
     node = restored()
     node.step(AppendEntries(2, 2, 1, 10, 2, 10, 3, entries_of(2, first=11)))
@@ -328,7 +328,7 @@ def test_a_leader_that_contradicts_a_snapshot_is_not_answered(term: int) -> None
     assert node.core.last_index == 9
 
 
-def test_a_restarted_node_does_not_know_whether_its_state_was_a_snapshot() -> None:
+def test_a_restarted_node_treats_its_state_as_a_possible_snapshot() -> None:
     """The node ignores a leader that contradicts its state, until a leader has committed that far."""
     contradiction = AppendEntries(2, 2, 1, 1, 1, 1, 3, entries_of(2, first=2))
     node = Node([1, 1], current_term=2, applied=2)
@@ -372,7 +372,7 @@ def test_a_follower_counts_the_snapshots_members() -> None:
     assert [msg.to for msg in node.settled_messages()] == [2, 4]
 
 
-def test_a_node_that_the_snapshot_does_not_name_knows_that_it_left() -> None:
+def test_a_node_missing_from_the_snapshots_membership_is_removed() -> None:
     """RaftCore.is_removed: the content of a snapshot is committed."""
     node = follower([1])
     node.core.restore(EntryId(1, 9), Membership((2, 3), newest_id=3))

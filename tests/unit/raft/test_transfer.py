@@ -27,7 +27,7 @@ def transfer(node: Node, to: int) -> None:
     node.core.transfer_leadership(to, node.now_ns)
 
 
-def test_a_target_that_has_all_is_told_at_once() -> None:
+def test_an_up_to_date_target_gets_timeout_now_immediately() -> None:
     """Thesis §3.10, step 3."""
     node = leader()
     transfer(node, 3)
@@ -87,7 +87,7 @@ def test_no_proposal_is_taken_during_a_transfer() -> None:
         node.core.propose(b"a")
 
 
-def test_a_transfer_is_given_up_after_an_election_timeout() -> None:
+def test_a_transfer_is_aborted_after_an_election_timeout() -> None:
     """Thesis §3.10: the leader continues."""
     node = leader()
     transfer(node, 2)
@@ -100,7 +100,7 @@ def test_a_transfer_is_given_up_after_an_election_timeout() -> None:
     node.core.propose(b"a")
 
 
-def test_no_lease_is_trusted_once_the_target_was_told_in_this_term() -> None:
+def test_no_lease_is_trusted_after_timeout_now_in_this_term() -> None:
     """Thesis §6.4.1: the message can arrive late, and voters then ignore their promise to the leader."""
     node = leader()
     assert node.lease_is_valid()
@@ -122,7 +122,7 @@ def test_a_lease_is_trusted_while_the_target_catches_up() -> None:
     assert node.lease_is_valid()
 
 
-def test_the_target_campaigns_at_once_without_a_pre_vote() -> None:
+def test_the_target_campaigns_immediately_without_a_pre_vote() -> None:
     """Thesis §3.10 and §4.2.3: the flag makes voters bypass leader stickiness."""
     node = follower([1])
     node.step(TimeoutNow(1, 2, 1))
@@ -164,15 +164,15 @@ def test_the_old_leader_votes_for_the_target() -> None:
 def test_leadership_goes_to_another_voter_only() -> None:
     """Thesis §3.10."""
     node = leader()
-    for stranger in (1, 9):
+    for invalid_target in (1, 9):
         with pytest.raises(ValueError, match="another voter"):
-            transfer(node, stranger)
+            transfer(node, invalid_target)
     with pytest.raises(NotLeader) as refused:
         transfer(follower([1]), 3)
     assert refused.value.leader_id == 2
 
 
-def test_a_later_transfer_takes_the_place_of_an_earlier_one() -> None:
+def test_a_later_transfer_replaces_an_earlier_one() -> None:
     """etcd: the latest request counts. Both targets may campaign, and one wins."""
     node = leader()
     transfer(node, 2)
@@ -180,7 +180,7 @@ def test_a_later_transfer_takes_the_place_of_an_earlier_one() -> None:
     assert node.take().messages == [TimeoutNow(1, 1, 2), TimeoutNow(1, 1, 3)]
 
 
-def test_a_leader_refuses_to_be_told_to_campaign() -> None:
+def test_a_leader_rejects_timeout_now() -> None:
     """Raft Figure 3, Election Safety: the sender claims to be leader in this leader's own term."""
     node = leader()
     with pytest.raises(ProtocolError, match="sent a TimeoutNow to the leader of term 1"):

@@ -37,12 +37,12 @@ class LeaderAppendOnly(Property):
         if core is not None and core.role is LEADER:
             leadership = (node.incarnation, core.current_term)
         if leadership is not None and leadership == self._leadership.get(node_id):
-            self._judge(node)
+            self._check_log(node)
         self._leadership[node_id] = leadership
         self._last_index[node_id] = node.log.last_index
         self._first_written[node_id] = 0
 
-    def _judge(self, node: Node) -> None:
+    def _check_log(self, node: Node) -> None:
         last_index, first_written = self._last_index[node.node_id], self._first_written[node.node_id]
         self.require(
             node.log.last_index >= last_index and (first_written == 0 or first_written > last_index),

@@ -79,7 +79,7 @@ def test_a_lease_expires_while_the_leader_is_paused() -> None:
     leader.process.is_tick_due = False
     for kind in (LEASE_READ, LEASE_READ, INDEX_READ):
         stage.ask(leader, kind)
-    leader.go_on()
+    leader.resume()
     stage.run_ms(5)
 
 

@@ -26,7 +26,7 @@ def test_a_vote_survives_a_crash() -> None:
     """
     stage = Stage()
     first, second, voter = stage.nodes
-    requests = _campaign_unheard(stage, first, second, voter)
+    requests = _campaign_undelivered(stage, first, second, voter)
     voter.receive(requests[first.node_id])
     stage.run_ms(5)
     voter.crash()
@@ -36,7 +36,7 @@ def test_a_vote_survives_a_crash() -> None:
     stage.run_ms(5)
 
 
-def _campaign_unheard(stage: Stage, first: Node, second: Node, voter: Node) -> dict[int, Message]:
+def _campaign_undelivered(stage: Stage, first: Node, second: Node, voter: Node) -> dict[int, Message]:
     """Let two nodes campaign. Return their undelivered requests to the voter, by candidate."""
     requests: dict[int, Message] = {}
 
@@ -113,7 +113,7 @@ def test_a_wiped_voter_does_not_vote_again() -> None:
     """
     stage = Stage()
     first, second, voter = stage.nodes
-    requests = _campaign_unheard(stage, first, second, voter)
+    requests = _campaign_undelivered(stage, first, second, voter)
     voter.receive(requests[first.node_id])
     stage.run_ms(5)
     _lose_directory(stage, voter)

@@ -148,7 +148,7 @@ def test_the_old_voters_alone_cannot_elect() -> None:
     stage.run_ms(20)
 
 
-def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
+def test_a_leader_without_replies_from_the_old_voters_is_replaced() -> None:
     """Replies from the retained and replaced nodes are lost. The learner alone is not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
@@ -158,7 +158,7 @@ def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
     _require_another_leader(stage, cast.leader)
 
 
-def test_a_leader_that_is_deaf_to_the_new_voters_is_replaced() -> None:
+def test_a_leader_without_replies_from_the_new_voters_is_replaced() -> None:
     """Replies from the retained node and the learner are lost. The replaced node alone is not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.replaced])

@@ -45,7 +45,7 @@ def test_a_lagging_learner_does_not_block_writes() -> None:
     _require_done(stage, stage.ask(leader, WRITE), "a write waits for a learner")
 
 
-def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
+def test_a_removal_that_would_lose_the_quorum_is_rejected() -> None:
     """One of three voters is down, and another one is to be removed. The remaining two could not commit."""
     stage = Stage()
     leader = stage.elect()
@@ -68,7 +68,7 @@ def test_a_leader_can_remove_itself() -> None:
     stage.require(lambda: _is_removed(leader), "the removed leader does not know of its removal")
 
 
-def test_a_removed_follower_is_told_and_does_not_campaign() -> None:
+def test_a_removed_follower_is_notified_and_does_not_campaign() -> None:
     """A follower is removed. It is notified, and does not disturb the others afterward."""
     stage = Stage()
     leader = stage.elect()
@@ -193,7 +193,7 @@ def _take_in_learners(stage: Stage, leader: Node) -> list[Node]:
     return learners
 
 
-def test_a_sole_voter_leads_only_after_its_vote_is_durable() -> None:
+def test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable() -> None:
     """The only voter crashes before its vote is synced. It must not have become leader yet."""
     stage = Stage(1)
     (node,) = stage.nodes

@@ -24,7 +24,7 @@ _REPLACED_MS_MAX = 6 * ELECTION_TIMEOUT_MS
 _MEASURED_MS = 1_000
 
 
-def test_a_follower_that_hears_no_leader_does_not_depose_it() -> None:
+def test_a_follower_cut_off_from_the_leader_does_not_depose_it() -> None:
     """The link from the leader to the follower is cut.
 
     It campaigns forever, but does not disturb the others.
@@ -36,7 +36,7 @@ def test_a_follower_that_hears_no_leader_does_not_depose_it() -> None:
     _require_unmoved(stage, leader)
 
 
-def test_a_leader_stays_if_one_follower_is_mute() -> None:
+def test_a_leader_stays_if_one_follower_cannot_reply() -> None:
     """The link from one follower to the leader is cut. The other follower is enough for a majority."""
     stage = Stage()
     leader = stage.elect()
@@ -45,7 +45,7 @@ def test_a_leader_stays_if_one_follower_is_mute() -> None:
     _require_unmoved(stage, leader)
 
 
-def test_a_deaf_leader_is_replaced() -> None:
+def test_a_leader_that_cannot_receive_is_replaced() -> None:
     """Only the leader's inbound links are cut, so it must step down on its own (thesis §6.2)."""
     stage = Stage()
     leader = stage.elect()
@@ -54,7 +54,7 @@ def test_a_deaf_leader_is_replaced() -> None:
     _require_replaced(stage, leader)
 
 
-def test_a_mute_leader_is_replaced() -> None:
+def test_a_leader_that_cannot_send_is_replaced() -> None:
     """All links from the leader are cut, but not those to it."""
     stage = Stage()
     leader = stage.elect()
@@ -164,7 +164,9 @@ def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     assert leader.core is not None, "it runs"
     leader.core.set_health(NEVER_CAMPAIGNS)
     leader.core.transfer_leadership(leader.core.choose_successor(leader.core.peers), leader.clock.now_ns())
-    assert stage.run_until(lambda: _leads_another(stage, leader), within_ms=50), "its successor is elected"
+    assert stage.run_until(lambda: _has_another_leader(stage, leader), within_ms=50), (
+        "its successor is elected"
+    )
     successor = stage.leader()
     assert successor is not None, "it is the leader"
     stage.write(successor)
@@ -180,7 +182,7 @@ def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     require_recovery(stage)
 
 
-def _leads_another(stage: Stage, former: Node) -> bool:
+def _has_another_leader(stage: Stage, former: Node) -> bool:
     leader = stage.leader()
     return leader is not None and leader is not former and stage.is_served()
 
@@ -200,7 +202,7 @@ def _require_unmoved(stage: Stage, leader: Node) -> None:
 
 def _require_replaced(stage: Stage, former: Node) -> None:
     """Require that another node soon becomes and remains the leader."""
-    is_replaced = stage.run_until(lambda: _leads_another(stage, former), within_ms=_REPLACED_MS_MAX)
+    is_replaced = stage.run_until(lambda: _has_another_leader(stage, former), within_ms=_REPLACED_MS_MAX)
     assert is_replaced, f"node {former.node_id} can't lead, but no other node does"
     leader = stage.leader()
     assert leader is not None, "there is a leader"

@@ -26,13 +26,13 @@ def _elect(stage: Stage, candidate: Node, may_append: Callable[[AppendEntries], 
     stage.network.lets_through = lets_through
     stage.run_ms(ELECTION_TIMEOUT_MS + 50)
 
-    def leads() -> bool:
+    def is_elected() -> bool:
         assert candidate.core is not None, "the candidate runs"
         if candidate.core.leader_id == 0:
             stage.let_time_out(candidate)
         return stage.leader() is candidate
 
-    assert stage.run_until(leads, within_ms=500), f"node {candidate.node_id} is elected"
+    assert stage.run_until(is_elected, within_ms=500), f"node {candidate.node_id} is elected"
 
 
 def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:

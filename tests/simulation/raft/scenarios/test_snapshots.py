@@ -100,7 +100,7 @@ def test_entries_that_follow_a_snapshot_are_kept() -> None:
     stage.run_ms(5)
 
 
-def test_an_outdated_leader_cannot_overrule_a_snapshot() -> None:
+def test_a_stale_leader_cannot_overrule_a_snapshot() -> None:
     """A snapshot contains an entry committed in a term that the receiver has not seen (Raft Figure 8c).
 
     Index n has an entry of term 1 on S1 and S2. S3 is the third node of their majority.
@@ -112,7 +112,7 @@ def test_an_outdated_leader_cannot_overrule_a_snapshot() -> None:
     _bring_a_snapshot_of_a_later_term(restarts=False)
 
 
-def test_an_outdated_leader_cannot_overrule_a_snapshot_after_a_restart() -> None:
+def test_a_stale_leader_cannot_overrule_a_snapshot_after_a_restart() -> None:
     """Like the previous test, but the follower restarts before the delayed entries."""
     _bring_a_snapshot_of_a_later_term(restarts=True)
 

@@ -13,7 +13,7 @@ from raftkv.raft.driver import Driver
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState, Message, RaftConfig, Ready
 from tests.simulation.raft.disk import VirtualLog
-from tests.unit.raft.nodes import NoChance
+from tests.unit.raft.nodes import FixedRandom
 from tests.unit.raft.scenarios.words import entries_words, id_words, membership_words, read_words, role_words
 
 
@@ -63,7 +63,7 @@ class Actor:
             self.log.hard_state,
             self.log,
             applied=self.state.entry_id,
-            random=NoChance(),
+            random=FixedRandom(),
             now_ns=now_ns,
             membership=self.state.membership,
         )

@@ -292,8 +292,8 @@ class InteractionPlayer:
         receiver = self._actors[int(to)]
         receiver.received = state
         is_restored = receiver.running.restore(state.entry_id, state.membership)
-        verdict = "takes" if is_restored else "needs no"
-        self._lines.append(f"{to} {verdict} snapshot up to {id_words(state.entry_id)}")
+        outcome = "takes" if is_restored else "needs no"
+        self._lines.append(f"{to} {outcome} snapshot up to {id_words(state.entry_id)}")
         self._notice()
         if receiver.running.has_ready():
             self._iterate(receiver)

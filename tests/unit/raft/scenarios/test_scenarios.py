@@ -21,7 +21,7 @@ class Echo:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}/{path.stem}")
-def test_a_scenario_runs_as_it_is_written(path: Path) -> None:
+def test_a_scenario_matches_its_transcript(path: Path) -> None:
     """After an intended change run `python -m tests.unit.raft.scenarios --rewrite`."""
     assert played_file(path) == path.read_text(encoding="utf-8")
 
@@ -39,13 +39,13 @@ def test_a_script_is_rendered_as_it_was_read() -> None:
     assert render_script(parse_script(text)) == text
 
 
-def test_a_transcript_is_replaced_by_what_happens() -> None:
+def test_a_transcript_is_replaced_with_the_actual_output() -> None:
     """`tests.unit.raft.scenarios.script.played`"""
     assert played("# T.\n> a b\n    old\n", Echo()) == "# T.\n> a b\n    a\n    b\n"
 
 
 @pytest.mark.parametrize("text", ["nodes 3\n", "    transcript of nothing\n", "> a\n\n    too late\n"])
-def test_a_line_without_meaning_is_refused(text: str) -> None:
+def test_an_invalid_line_is_rejected(text: str) -> None:
     """No part of a file is ignored."""
     with pytest.raises(ScriptError, match="is no comment"):
         parse_script(text)
