@@ -47,5 +47,5 @@ def test_a_transcript_is_replaced_with_the_actual_output() -> None:
 @pytest.mark.parametrize("text", ["nodes 3\n", "    transcript of nothing\n", "> a\n\n    too late\n"])
 def test_an_invalid_line_is_rejected(text: str) -> None:
     """No part of a file is ignored."""
-    with pytest.raises(ScriptError, match="is no comment"):
+    with pytest.raises(ScriptError, match="is not a comment"):
         parse_script(text)
