@@ -71,7 +71,7 @@ def _item(setting: Setting) -> str:
     shown = _shown(setting, setting.default)
     default = f"default `{shown}`" if shown else "no default"
     if isinstance(setting.default, Derived):
-        default = "[derived](../operate/install.md#memory)"
+        default = "[derived](resources.md#memory)"
     text = f"* **`{setting.key}`** ({default}): {setting.help}."
     if isinstance(setting.kind, Integer | Number | Size):
         text += f" Range: {_shown(setting, setting.kind.first)} to {_shown(setting, setting.kind.last)}."
