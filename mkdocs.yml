@@ -13,12 +13,12 @@ theme:
 
 nav:
   - Overview: index.md
-  - Start:
+  - Get started:
       - start/quick-start.md
       - start/clients.md
       - start/switch.md
       - start/grow.md
-  - Use:
+  - Develop:
       - use/guarantees.md
       - use/recipes.md
       - use/differences.md
@@ -27,12 +27,12 @@ nav:
       - use/http-api.md
       - use/testing.md
   - Operate:
+      - operate/production-checklist.md
       - operate/install.md
       - operate/sizing.md
       - operate/systemd.md
       - operate/kubernetes.md
       - operate/docker.md
-      - operate/production-checklist.md
       - operate/security.md
       - operate/high-availability.md
       - operate/members.md
