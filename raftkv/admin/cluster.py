@@ -68,7 +68,7 @@ class MemberRow:
     match_index: int | None
     #: The replication lag, in committed entries.
     lag: int | None
-    heard_ms_ago: int | None
+    last_contact_ms: int | None
     state: str | None
     replaces: int | None
     snapshot_bytes_done: int | None

@@ -26,7 +26,7 @@ from raftkv.cli.options import (
     ClusterOptions,
     with_options,
 )
-from raftkv.cli.output import EXIT_FAILURE, ProgressDisplay, complain
+from raftkv.cli.output import EXIT_FAILURE, ProgressDisplay, exit_with_error
 from raftkv.cli.signals import interrupt_on_sigterm
 from raftkv.engine.config.settings import ConfigError
 
@@ -339,7 +339,7 @@ def compare(
     try:
         result = options.run(partial(compare_data, source))
     except AdminError as failure:
-        complain(str(failure), EXIT_NOT_COMPARED)
+        exit_with_error(str(failure), EXIT_NOT_COMPARED)
     for difference in result.differences:
         typer.echo(difference)
     count = result.differences_count

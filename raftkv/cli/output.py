@@ -25,7 +25,7 @@ def write_result(text: str, value: object, *, is_json: bool) -> None:
     sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")
 
 
-def complain(text: str, code: int) -> NoReturn:
+def exit_with_error(text: str, code: int) -> NoReturn:
     """Write an error message, and exit with this code."""
     priority = "<3>" if is_logging_to_journal() else ""  # an error
     sys.stderr.write(f"{priority}raftkv: {text}\n")

@@ -225,7 +225,7 @@ def table_of_members(rows: Sequence[MemberRow]) -> Table:
             str(row.id),
             str(row.address),
             row.role + will_replace,
-            *(shown(number) for number in (row.match_index, row.lag, row.heard_ms_ago)),
+            *(shown(number) for number in (row.match_index, row.lag, row.last_contact_ms)),
             state,
             style="bold green" if row.role == "leader" else "red" if row.state == "unreachable" else "",
         )

@@ -140,7 +140,7 @@ class MemberStatus:
     #: The index up to which its log is known to be durable. 0 if this node is not the leader.
     match_index: int = 0
     #: Time since it last sent bytes. None if it never did.
-    heard_ms_ago: int | None = None
+    last_contact_ms: int | None = None
     #: Number of successful and failed connection attempts.
     connects_count: int = 0
     failed_connects_count: int = 0
@@ -277,7 +277,9 @@ class NodeStatus:
     def responsive_peers(self, timeout_ms: int) -> list[MemberStatus]:
         """Return the connected members that sent data within `timeout_ms`. A hung node stays connected."""
         others = self.connected_peers
-        return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
+        return [
+            each for each in others if each.last_contact_ms is not None and each.last_contact_ms < timeout_ms
+        ]
 
     @property
     def upgrade_blockers(self) -> str:

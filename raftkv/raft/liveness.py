@@ -89,15 +89,15 @@ def tick_due_ns(state: RaftState) -> int:
 def on_busy_leader(state: RaftState, msg: Busy) -> None:
     """Follower: restart the election timer, unless the leader has been busy for `busy_ms_max`."""
     if msg.sender == state.leader_id and state.now_ns - state.leader_message_ns < state.busy_ns_max:
-        state.heard_leader_ns = state.election_timer_ns = state.heard_busy_ns = state.now_ns
+        state.leader_contact_ns = state.election_timer_ns = state.busy_contact_ns = state.now_ns
 
 
 def on_busy_follower(state: RaftState, msg: Busy) -> None:
     """Leader: count the sender as active in check-quorum, unless it has been busy for `busy_ms_max`."""
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
-    if progress is not None and state.now_ns - _heard_ns(leader, progress) < state.busy_ns_max:
-        progress.busy_until_ns = state.heard_busy_ns = state.now_ns
+    if progress is not None and state.now_ns - _last_contact_ns(leader, progress) < state.busy_ns_max:
+        progress.busy_until_ns = state.busy_contact_ns = state.now_ns
 
 
 def discount_stall(state: RaftState, stalled_ns: int) -> None:
@@ -111,23 +111,23 @@ def discount_stall(state: RaftState, stalled_ns: int) -> None:
 
 def is_responsive(state: RaftState, progress: Progress) -> bool:
     """True if a message from the follower arrived within the last election timeout."""
-    heard_ns = progress.heard_ns
-    return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
+    last_contact_ns = progress.last_contact_ns
+    return last_contact_ns is not None and state.now_ns - last_contact_ns < state.election_timeout_ns
 
 
 def inactive_since_ns(leader: LeaderState, progress: Progress) -> int:
     """Return the time since which check-quorum considers a follower inactive."""
-    return max(_heard_ns(leader, progress), progress.busy_until_ns)
+    return max(_last_contact_ns(leader, progress), progress.busy_until_ns)
 
 
 def awaits_busy_peer(state: RaftState) -> bool:
     """True if this node is waiting for a busy peer: its leader, or a follower needed for quorum."""
-    if state.heard_busy_ns is None or state.now_ns - state.heard_busy_ns >= state.election_timeout_ns:
+    if state.busy_contact_ns is None or state.now_ns - state.busy_contact_ns >= state.election_timeout_ns:
         return False
     leader = state.leader
     if leader is None:
         return True
-    heard = {node_id: _heard_ns(leader, progress) for node_id, progress in leader.progresses.items()}
+    heard = {node_id: _last_contact_ns(leader, progress) for node_id, progress in leader.progresses.items()}
     heard[state.node_id] = state.now_ns
     return state.now_ns - joint_value(heard, state.voter_sets) > 2 * state.heartbeat_interval_ns
 
@@ -140,5 +140,5 @@ def announce_busy(state: RaftState) -> None:
         state.outbox.messages.append(Busy(state.current_term, state.node_id, node_id))
 
 
-def _heard_ns(leader: LeaderState, progress: Progress) -> int:
-    return leader.since_ns if progress.heard_ns is None else progress.heard_ns
+def _last_contact_ns(leader: LeaderState, progress: Progress) -> int:
+    return leader.since_ns if progress.last_contact_ns is None else progress.last_contact_ns

@@ -97,7 +97,7 @@ def on_read_index_request(state: RaftState, msg: ReadIndexRequest) -> None:
     if progress is None:
         _answer(state, msg.sender, msg.context, 0)
         return
-    progress.heard_ns = state.now_ns
+    progress.last_contact_ns = state.now_ns
     if is_lease_valid(state, state.now_ns):
         _answer(state, msg.sender, msg.context, state.log.commit_index)
     else:

@@ -28,15 +28,17 @@ class Transitions:
         #: Number of leader changes seen by this node.
         self.leaders_count = 0
         #: By node id: the time of its last Raft message. Followers only contact each other in elections.
-        self.heard_ns: dict[int, int] = {}
+        self.last_contact_ns: dict[int, int] = {}
 
     def on_contact(self, node_id: int, now_ns: int) -> None:
         """Record that a Raft message from `node_id` arrived."""
-        self.heard_ns[node_id] = now_ns
+        self.last_contact_ns[node_id] = now_ns
 
-    def heard_ms_ago(self, node_id: int, now_ns: int) -> int | None:
+    def last_contact_ms(self, node_id: int, now_ns: int) -> int | None:
         """Return the time since a node's last Raft message. None if there was none since startup."""
-        return (now_ns - self.heard_ns[node_id]) // 1_000_000 if node_id in self.heard_ns else None
+        return (
+            (now_ns - self.last_contact_ns[node_id]) // 1_000_000 if node_id in self.last_contact_ns else None
+        )
 
     def on_role(self, former_role: Role, former_leader_id: int, now_ns: int) -> None:
         """Log that the role, the term or the leader has changed."""
@@ -50,7 +52,7 @@ class Transitions:
             fields = {"event": "leader", "leader": core.leader_id}
             text = f"{'this node' if core.role is LEADER else f'node {core.leader_id}'} is the leader"
         elif core.role is PRE_CANDIDATE and was_following:
-            no_contact_ms = self.heard_ms_ago(former_leader_id, now_ns)
+            no_contact_ms = self.last_contact_ms(former_leader_id, now_ns)
             level = logging.WARNING
             fields = fields | {"missing": [former_leader_id], "no_contact_ms": no_contact_ms}
             text = (
@@ -83,7 +85,9 @@ class Transitions:
         """Return the voters with no contact after `since_ns`. Empty if there is a quorum without them."""
         membership = self._core.membership
         others = membership.voter_ids - {self._node_id}
-        unreachable = {node_id for node_id in others if self.heard_ns.get(node_id, since_ns) <= since_ns}
+        unreachable = {
+            node_id for node_id in others if self.last_contact_ns.get(node_id, since_ns) <= since_ns
+        }
         return [] if membership.has_majority_without(unreachable) else sorted(unreachable)
 
     def on_members(self, former: Membership) -> None:

@@ -239,12 +239,12 @@ class CorruptionCheck:
         missing = members.difference(self._answers)
         # A clone of this cluster must not assess the original members, which refuse its connections.
         expected = {each for each in missing if each == self._node_id or self._links.is_connected(each)}
-        deserves_retry = failed & state.matching and state.retries_count < _RETRIES_MAX
+        should_retry = failed & state.matching and state.retries_count < _RETRIES_MAX
         is_stuck = age_ns >= _GRACE_NS and not core.is_majority([*found, *expected])
         wait_ns = _GRACE_NS if missing & state.matching else _PAUSE_NS if expected else 0
         if expected:
             wait_ns *= state.range_scale
-        if deserves_retry or is_stuck:
+        if should_retry or is_stuck:
             self._propose(replace(state, retries_count=state.retries_count + 1))
         elif age_ns >= wait_ns and core.is_majority(found):
             self._propose(self._after_range(state, found))

@@ -156,7 +156,7 @@ class DiskSpaceMonitor:
         write_bytes_max = self.space.write_bytes_max
         if group.is_leader:
             peers = [
-                peer for peer in group.core.status(now_ns).peers if (peer.heard_ms_ago or 0) < _REPORT_MS
+                peer for peer in group.core.status(now_ns).peers if (peer.last_contact_ms or 0) < _REPORT_MS
             ]
             reports = {peer.node_id: decode_report(PeerHealth, peer.health) for peer in peers}
             voters = {peer.node_id: reports[peer.node_id] for peer in peers if peer.is_voter}
@@ -176,7 +176,7 @@ class DiskSpaceMonitor:
             is_own_decisive = self.space.is_full or group.leader_id == NOBODY
             pressure = self.space.disk_pressure if is_own_decisive else self._report.disk_pressure
         if pressure is not writes.disk_pressure:
-            event = "writes_refused" if pressure else "writes_accepted"
+            event = "writes_rejected" if pressure else "writes_accepted"
             log.log(logging.WARNING if pressure else logging.INFO, _REFUSED[pressure], extra={"event": event})
         holds_writes = self.space.is_full and pressure is not DiskPressure.FULL
         queue_bytes_max = 0 if holds_writes else self.space.unsampled_bytes_max

@@ -62,7 +62,7 @@ class _Requested:
 class _Receiving:
     offer: Offer
     #: The last time that the leader sent a message, or that no request was outstanding.
-    heard_ns: int
+    last_contact_ns: int
     #: None until the files are open.
     files: IncomingSnapshot | None = None
     #: True while the files are being opened or verified.
@@ -146,7 +146,7 @@ class SnapshotReceiver:
             self._begin(offer)
             return
         transfer.offer = offer
-        transfer.heard_ns = self._now_ns()
+        transfer.last_contact_ns = self._now_ns()
         if not is_repeated:  # the requests may have gone to another leader
             for each in transfer.asked.values():
                 each.asked_ns = None
@@ -171,7 +171,7 @@ class SnapshotReceiver:
         if len(chunk.data) != asked.chunk.length or not chunk.is_intact:
             return  # retried only after a delay, since the corruption may be permanent
         asked.data = bytes(chunk.data)
-        transfer.heard_ns = self._now_ns()
+        transfer.last_contact_ns = self._now_ns()
         transfer.repeats = 0
         files = transfer.files
         assert files is not None, "a chunk arrived before the files were opened"
@@ -191,13 +191,13 @@ class SnapshotReceiver:
         now_ns = self._now_ns()
         missing = [each for each in transfer.asked.values() if each.data is None]
         if not missing:
-            transfer.heard_ns = now_ns
+            transfer.last_contact_ns = now_ns
             return
         offer = transfer.offer
         # Allow for the time that the leader needs to send a full window at its rate limit.
         window_bytes = self._window_chunks(offer) * offer.chunk_bytes
         window_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
-        if now_ns - transfer.heard_ns >= self._limits.abandon_ms * _MS + window_ns:
+        if now_ns - transfer.last_contact_ns >= self._limits.abandon_ms * _MS + window_ns:
             self._stop(f"node {offer.leader_id} stopped responding")
             return
         pause_ns = (self._limits.retry_ms * _MS + window_ns) << min(transfer.repeats, _DOUBLINGS_MAX)
@@ -233,7 +233,7 @@ class SnapshotReceiver:
         """Start requesting the missing chunks, or verify the files if none are missing."""
         transfer.files = files
         transfer.is_busy = False
-        transfer.heard_ns = self._now_ns()
+        transfer.last_contact_ns = self._now_ns()
         transfer.bytes_done = files.manifest.size_bytes - files.missing_bytes
         transfer.chunks = files.missing_chunks(min(self._limits.chunk_bytes, transfer.offer.chunk_bytes))
         self._pump(transfer)

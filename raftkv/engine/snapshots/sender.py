@@ -171,9 +171,9 @@ class SnapshotSender:
                 continue
             self._send_ready(transfer)
             # A follower with pending chunk requests has already received the offer.
-            heard_ns = now_ns if transfer.wants else transfer.alive_ns
+            last_contact_ns = now_ns if transfer.wants else transfer.alive_ns
             offered_ns = transfer.offered_ns
-            if offered_ns is None or now_ns - max(heard_ns, offered_ns) >= self._limits.retry_ms * _MS:
+            if offered_ns is None or now_ns - max(last_contact_ns, offered_ns) >= self._limits.retry_ms * _MS:
                 self._send_offer(transfer)
         self._pump()
 

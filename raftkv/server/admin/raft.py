@@ -236,11 +236,11 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
     """
     match_index = member.match_index if status.is_leader else None
     state = member.replication or (None if status.is_leader else "connected")
-    heard_ms_ago = member.heard_ms_ago
+    last_contact_ms = member.last_contact_ms
     if member is status.myself:
         match_index = status.raft.persisted_index
         state = "self"
-        heard_ms_ago = 0
+        last_contact_ms = 0
     elif not member.is_reachable:
         state = "unreachable"
     return {
@@ -251,7 +251,7 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
         b"match-index": match_index,
         # Replication lag, in committed entries.
         b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
-        b"heard-ms-ago": heard_ms_ago,
+        b"heard-ms-ago": last_contact_ms,
         b"state": state,
         b"replaces": member.replaces or None,
     }

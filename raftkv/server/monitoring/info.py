@@ -240,21 +240,21 @@ def _replication(report: InfoReport) -> Fields:
         yield "connected_slaves", len(replicas)
         for position, member in enumerate(replicas):
             port = session.port_of(member)
-            heard_s = (member.heard_ms_ago or 0) // 1000
+            last_contact_s = (member.last_contact_ms or 0) // 1000
             state = "online" if member.snapshot is None else "send_bulk"
             yield (
                 f"slave{position}",
-                f"ip={member.host},port={port},state={state},offset={member.match_index},lag={heard_s}",
+                f"ip={member.host},port={port},state={state},offset={member.match_index},lag={last_contact_s}",
             )
     else:
         master = master_of(status)
-        heard_ms_ago = master.heard_ms_ago
+        last_contact_ms = master.last_contact_ms
         is_loading = report.is_standalone and report.node.reports_loading
         yield "role", "slave"
         yield "master_host", master.host
         yield "master_port", session.port_of(master)
         yield "master_link_status", "up" if status.has_leader and not is_loading else "down"
-        yield "master_last_io_seconds_ago", -1 if heard_ms_ago is None else heard_ms_ago // 1000
+        yield "master_last_io_seconds_ago", -1 if last_contact_ms is None else last_contact_ms // 1000
         yield "master_sync_in_progress", int(status.myself.snapshot is not None)
         yield "slave_read_repl_offset", status.raft.last_index
         yield "slave_repl_offset", status.raft.last_applied
@@ -380,14 +380,14 @@ def _raft(report: InfoReport) -> Fields:
 
 
 def _raft_node(status: NodeStatus, member: MemberStatus) -> str:
-    heard_s = -1 if member.heard_ms_ago is None else member.heard_ms_ago // 1000
+    last_contact_s = -1 if member.last_contact_ms is None else member.last_contact_ms // 1000
     fields: dict[str, object] = {
         "id": member.node_id,
         "state": "connected" if member.is_reachable else "disconnected",
         "voting": "yes" if member.is_voter else "no",
         "addr": member.host,
         "port": member.port,
-        "last_conn_secs": heard_s,
+        "last_conn_secs": last_contact_s,
         "conn_errors": member.failed_connects_count,
         "conn_oks": member.connects_count,
     }

@@ -111,14 +111,14 @@ def _as_texts(fields: dict[str, object]) -> Reply:
     return {name.encode(): str(value).encode() for name, value in fields.items()}
 
 
-def _link_fields(session: Session, heard_ms_ago: int | None) -> dict[str, object]:
+def _link_fields(session: Session, last_contact_ms: int | None) -> dict[str, object]:
     """Return the fields that Sentinel reports about its connection to any other server."""
     return {
         "link-pending-commands": 0,
         "link-refcount": 1,
         "last-ping-sent": 0,
-        "last-ok-ping-reply": heard_ms_ago or 0,
-        "last-ping-reply": heard_ms_ago or 0,
+        "last-ok-ping-reply": last_contact_ms or 0,
+        "last-ping-reply": last_contact_ms or 0,
         "down-after-milliseconds": session.node.settings.config.election_timeout_ms,
     }
 
@@ -151,7 +151,7 @@ def _describe_master(session: Session) -> Reply:
             "port": master.port,
             "runid": member_name(status.cluster_id, master.node_id),
             "flags": "s_down,master,disconnected" if sentinel.master is None else "master",
-            **_link_fields(session, master_of(status).heard_ms_ago),
+            **_link_fields(session, master_of(status).last_contact_ms),
             "info-refresh": 0,
             "role-reported": "master",
             "role-reported-time": 0,
@@ -183,7 +183,7 @@ def on_replicas(session: Session, args: list[bytes]) -> Reply:
             "port": replica.port,
             "runid": member_name(cluster_id, member.node_id),
             "flags": "s_down,slave,disconnected" if replica.is_down else "slave",
-            **_link_fields(session, member.heard_ms_ago),
+            **_link_fields(session, member.last_contact_ms),
             **({"s-down-time": 0} if replica.is_down else {}),  # rueidis looks for this, not for the flag
             "info-refresh": 0,
             "role-reported": "slave",
@@ -212,8 +212,8 @@ def on_sentinels(session: Session, args: list[bytes]) -> Reply:
             "port": _sentinel_port(session, member),
             "runid": name,
             "flags": "sentinel" if member.is_reachable else "s_down,sentinel,disconnected",
-            **_link_fields(session, member.heard_ms_ago),
-            "last-hello-message": member.heard_ms_ago or 0,
+            **_link_fields(session, member.last_contact_ms),
+            "last-hello-message": member.last_contact_ms or 0,
             "voted-leader": "?",
             "voted-leader-epoch": 0,
         }

@@ -220,7 +220,7 @@ MUTANTS = (
     # Thesis §4.2.1: a learner becomes a voter after it has caught up. Otherwise commits would wait for it.
     Mutant(
         "lagging_learner_is_promoted",
-        replaced(reconfiguration, "has_caught_up", lambda _, progress: progress.heard_ns is not None),
+        replaced(reconfiguration, "has_caught_up", lambda _, progress: progress.last_contact_ns is not None),
         killed_by=scenario("members", "test_a_lagging_learner_does_not_block_writes"),
         failure=violation("liveness"),
     ),

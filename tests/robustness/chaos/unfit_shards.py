@@ -61,7 +61,7 @@ class Bench:
 @contextmanager
 def full_disk(bench: Bench) -> Iterator[str]:
     bench.disk.fill(spare_bytes=8 << 20)
-    wait_until(lambda: "[writes_refused]" in bench.target.log_text(), "the target to notice its full disk")
+    wait_until(lambda: "[writes_rejected]" in bench.target.log_text(), "the target to notice its full disk")
     yield "shard 2 rejected the slots: it is low on disk space"
     bench.disk.free()
     wait_until(lambda: "[writes_accepted]" in bench.target.log_text(), "the target to notice its free disk")

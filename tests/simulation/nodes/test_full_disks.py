@@ -128,7 +128,7 @@ async def test_a_value_that_would_fill_a_majority_is_rejected(world: World, firs
     await leave_free(group[first:], 11)
     assert not await put(world, leader, 0, 4 * MB)
     assert await put(world, leader, 0, 2 * MB)
-    await world.until(lambda: world.logged("writes_refused", on=leader), "the disks are short")
+    await world.until(lambda: world.logged("writes_rejected", on=leader), "the disks are short")
 
     async def is_flushed() -> bool:
         return await leader.call("FLUSHALL") == b"OK"
@@ -154,7 +154,7 @@ async def test_a_follower_without_space_stays_up_until_a_snapshot_fits(world: Wo
     await world.until(lambda: world.logged("snapshot_failed", on=leader), "a snapshot is refused")
     assert await leader.call("FLUSHALL") == b"OK"
     await check_recovery(world, group, 0)
-    assert world.logged("writes_refused", on=leader) == []
+    assert world.logged("writes_rejected", on=leader) == []
     await world.until(lambda: not leader.disk.used_bytes("data/snapshots"), "the snapshots are deleted")
 
 
@@ -207,7 +207,7 @@ async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(worl
         await asyncio.sleep(0.5)
         log_sizes.append(leader.disk.used_bytes("data/log"))
     assert max(log_sizes) > 4 * MB, "the log was not retained"
-    assert world.logged("writes_refused") == []
+    assert world.logged("writes_rejected") == []
     host.disk.heal()
     await world.event(text="stored snapshot")
     await world.cli("backup", "verify", archive)

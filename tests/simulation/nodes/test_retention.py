@@ -74,7 +74,7 @@ async def test_disks_that_fill_up_simultaneously_free_the_log_and_reject_no_writ
         machine.disk.leave_free(machine.engine.disks.space.free_bytes_min - MB // 2)
     await until_logs_are_freed(world, running)
     await world.write(running[0])
-    assert world.logged("disk_low") == world.logged("writes_refused") == []
+    assert world.logged("disk_low") == world.logged("writes_rejected") == []
     world.heal()
     absent.start()
     await world.check_equal(group)

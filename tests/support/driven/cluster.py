@@ -144,7 +144,7 @@ class Node:
         self.copies = Copies(self)
         #: Free space on the disk.
         self.disk_usage = DiskUsage(free_bytes=100 << 30, disk_bytes=200 << 30)
-        self.was_told_to_stop = False
+        self.is_stop_requested = False
         self.settings = ServerSettings(config)
         space = DiskSpace(lambda: self.disk_usage, self.settings)
         resources = Resources(
@@ -204,7 +204,7 @@ class Node:
         )
 
     def _note_stop(self) -> None:
-        self.was_told_to_stop = True
+        self.is_stop_requested = True
 
     def flush(self) -> None:
         """Complete all requested flushes."""

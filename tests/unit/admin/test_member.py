@@ -37,7 +37,7 @@ def row(node_id: int, role: str = "voter", *, port: int = 0, state: str | None =
         peer_port=(port or 7000 + node_id) + 10_000,
         match_index=100,
         lag=0,
-        heard_ms_ago=10,
+        last_contact_ms=10,
         state=state,
         replaces=None,
         snapshot_bytes_done=None,
@@ -393,7 +393,7 @@ def test_members_are_shown_in_a_table() -> None:
             snapshot_bytes_done=MB // 2,
             snapshot_bytes_total=2 * MB,
         ),
-        changed(row(5, "learner", state="unreachable"), match_index=None, lag=None, heard_ms_ago=None),
+        changed(row(5, "learner", state="unreachable"), match_index=None, lag=None, last_contact_ms=None),
     ]
     output = io.StringIO()
     Console(file=output, width=120).print(table_of_members(rows))

@@ -589,7 +589,9 @@ def test_the_leader_status_shows_follower_progress() -> None:
     node.step(append_reply(node, 2, 2))
     node.settle()
     status = node.core.status(node.now_ns + 5 * MILLISECOND)
-    assert [(peer.match_index, peer.next_index, peer.state, peer.heard_ms_ago) for peer in status.peers] == [
+    assert [
+        (peer.match_index, peer.next_index, peer.state, peer.last_contact_ms) for peer in status.peers
+    ] == [
         (2, 3, "replicate", 5),
         (0, 2, "probe", None),
     ]

@@ -144,7 +144,7 @@ def test_shutdown_stops_the_node_without_a_reply() -> None:
     client = cluster[2].connect()
     client.send("SHUTDOWN NOSAVE")
     cluster.run(30)
-    assert cluster[2].was_told_to_stop
+    assert cluster[2].is_stop_requested
     assert client.take() == b""
     assert b"can no longer be aborted" in cluster[2].ask("SHUTDOWN ABORT")[0].args[0].encode()
 

@@ -30,11 +30,11 @@ def lines(caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:
 def test_an_election_names_the_unresponsive_leader(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    heard_ns = cluster[2].group.transitions.heard_ns[1]
+    last_contact_ns = cluster[2].group.transitions.last_contact_ns[1]
     cluster[1].is_stopped = cluster[3].is_stopped = True
     while not caplog.records:
         cluster.run(1)
-    no_contact_ms = (cluster[2].clock.ns - heard_ns) // 1_000_000
+    no_contact_ms = (cluster[2].clock.ns - last_contact_ns) // 1_000_000
     assert 500 <= no_contact_ms <= 1010
     assert lines(caplog, "election") == [
         f"WARNING lost leader (node 1, no contact for {no_contact_ms} ms): starting pre-vote in term 1"

@@ -19,7 +19,7 @@ def status_words(status: RaftStatus) -> list[str]:
     if status.role is not LEADER:
         return lines
     for peer in status.peers:
-        heard = "no contact" if peer.heard_ms_ago is None else f"contact {peer.heard_ms_ago} ms ago"
+        heard = "no contact" if peer.last_contact_ms is None else f"contact {peer.last_contact_ms} ms ago"
         kind = "" if peer.is_voter else ", non-voter"
         lines.append(
             f"   {peer.node_id}: {peer.state}, has {peer.match_index}, next {peer.next_index}, {heard}{kind}"

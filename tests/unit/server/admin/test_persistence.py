@@ -72,7 +72,7 @@ def test_invalid_arguments_get_redis_errors(line: str) -> None:
     """The errors of redis 7.0.15."""
     node = single_node()
     assert str(node.ask(line)[0]) == SYNTAX_ERROR.text
-    assert not node.was_told_to_stop
+    assert not node.is_stop_requested
 
 
 def test_a_shutdown_cannot_be_aborted() -> None:
