@@ -134,7 +134,7 @@ def _lose_directory(stage: Stage, node: Node) -> None:
         for each in stage.others(node)
     }
     own = Identity(node.node_id, members, bytes(NONCE_BYTES))
-    if isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Form):
+    if isinstance(bootstrap_protocol.decide(own, reports), bootstrap_protocol.Bootstrap):
         node.start()
 
 
