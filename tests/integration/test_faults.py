@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
 from tests.support.wire import NoAnswer, ask, error_prefix
 
-#: Errors after which nothing was done.
+#: Errors after which no changes were made.
 _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 
 

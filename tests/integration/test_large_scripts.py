@@ -75,7 +75,7 @@ def test_a_script_stores_and_reads_100_mb(wire: Wire) -> None:
 @pytest.mark.parametrize("step", ["s = s .. s", "t[#t + 1] = {s}" if IS_FULL_SIZE else "t[#t + 1] = s .. #t"])
 def test_a_script_that_allocates_forever_changes_nothing(wire: Wire, step: str) -> None:
     text = f"redis.call('SET', KEYS[1], 1) local s, t = ('x'):rep(1e6), {{}} while true do {step} end"
-    assert str(evaluate(wire, text)) == "ERR the script exceeded the memory limit, nothing was done"
+    assert str(evaluate(wire, text)) == "ERR the script exceeded the memory limit, no changes were made"
     assert wire.call("GET", "key") is None
 
 
@@ -94,7 +94,7 @@ def test_an_endless_script_changes_nothing(cluster: Cluster, wire: Wire) -> None
 
     follower = cluster.followers()[1]
     assert wire.call("CONFIG", "SET", "script-ms-max", 200) == b"OK"
-    assert "(script-ms-max), nothing was done" in str(evaluate(wire, "while true do end", name="EVAL_RO"))
+    assert "(script-ms-max), no changes were made" in str(evaluate(wire, "while true do end", name="EVAL_RO"))
     assert wire.call("CONFIG", "SET", "script-ms-max", 0) == b"OK"
     if not IS_FULL_SIZE:  # still longer than request_timeout_ms
         assert wire.call("CONFIG", "SET", "busy-ms-max", 9000) == b"OK"

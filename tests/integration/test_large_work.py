@@ -97,7 +97,7 @@ def test_a_command_that_kills_its_process_is_never_run_by_a_restart(
         for node in cluster.nodes:
             node.expect_end()
         with connect(cluster.followers()[0] if is_forwarded else leader) as wire, suppress(NoAnswer):
-            assert "nothing was done" in str(wire.call("DIE", "key"))
+            assert "no changes were made" in str(wire.call("DIE", "key"))
         with connect(cluster.wait_for_leader()) as wire:
             assert wire.call("INCR", "count") == 1
         killed = [node for node in cluster.nodes if not node.is_running()]

@@ -196,7 +196,8 @@ def test_named_files_and_methods_exist(page: Path, source: str) -> None:
             r"(?<![\w/])(?:raftkv|tests|benchmarks|docker|ops|examples)/[\w/]+(?:\.\w+)?(?![\w*/])", text
         )
     )
-    paths = {path for path in paths if not path.startswith("docker/secrets")}  # the reader creates them
+    paths = {path for path in paths if not path.startswith("docker/secrets")}  # created by the reader
+    paths -= {"ops/s"}  # a unit
     paths |= {
         name.replace(".", "/") for name in re.findall(r"python -m ((?:tests|benchmarks)[\w.]*\w)", text)
     }

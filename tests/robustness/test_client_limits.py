@@ -17,7 +17,7 @@ from tests.support.effort import seeds
 from tests.support.wire import request_bytes
 
 TOO_LARGE = (
-    b"-ERR the request is larger than command-bytes-max, nothing was done;"
+    b"-ERR the request is larger than command-bytes-max, no changes were made;"
     b" split it into smaller requests, or give the nodes more memory\r\n"
 )
 

@@ -205,7 +205,7 @@ def test_a_node_without_a_leader_waits_for_a_limited_time() -> None:
     stop(cluster, 1)
     stop(cluster, 2)
     cluster.run_seconds(LEADERLESS_SECONDS - 1)
-    assert str(reply_at(cluster, 3)) == "TRYAGAIN no leader is known"
+    assert str(reply_at(cluster, 3)) == "TRYAGAIN no leader"
     cluster.run_seconds(2)
     assert reply_at(cluster, 3) == b"no leader for 30 s"
 

@@ -64,7 +64,7 @@ def test_numbers_become_strings(replica: Replica) -> None:
 def test_no_value_causes_an_internal_error(replica: Replica, use: str) -> None:
     for value in VALUES:
         reply = encode(run(replica, f"redis.setresp(3) local v = {value} return {use}"), RESP3)
-        assert not any(word in reply for word in (b"nothing was done", b"compiling")), value
+        assert not any(word in reply for word in (b"no changes were made", b"compiling")), value
 
 
 @pytest.mark.parametrize("protocol", [RESP2, RESP3])

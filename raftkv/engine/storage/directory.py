@@ -248,13 +248,13 @@ class DataDir:
         known = self.identity
         assert self._node_id in (None, identity.node_id), f"the directory belongs to node {self._node_id}"
         assert known is None or not (known.agreed or known.cluster_id) or known.node_id == identity.node_id, (
-            "the node id of a member can't change"
+            "the node id of a member cannot change"
         )
         if known is not None and known.nonce != identity.nonce:
             is_admission = known.cluster_id is None and identity.cluster_id and not identity.agreed
-            assert is_admission, "the nonce of a directory can't change, except with its admission"
+            assert is_admission, "the nonce of a directory cannot change, except with its admission"
         assert known is None or known.cluster_id in (None, identity.cluster_id), (
-            "the cluster id of a directory can't change"
+            "the cluster id of a directory cannot change"
         )
         self._save(identity)
 

@@ -169,7 +169,17 @@ def _membership(status: NodeStatus) -> Fields:
     yield "membership_staged", _ids(staged.node_id for staged in membership.staged)
     yield "membership_newest_id", membership.newest_id
     yield "membership_changing", int(membership.is_joint or not status.is_membership_committed)
-    names = ("role", "addr", "port", "peer_port", "match_index", "lag", "heard_ms", "state", "replaces")
+    names = (
+        "role",
+        "addr",
+        "port",
+        "peer_port",
+        "match_index",
+        "lag",
+        "last_contact_ms",
+        "state",
+        "replaces",
+    )
     for member in status.members:
         fields = zip(names, _described(status, member).values(), strict=True)
         shown = (f"{name}={value}" for name, value in fields if value is not None)
@@ -251,7 +261,7 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
         b"match-index": match_index,
         # Replication lag, in committed entries.
         b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
-        b"heard-ms-ago": last_contact_ms,
+        b"last-contact-ms": last_contact_ms,
         b"state": state,
         b"replaces": member.replaces or None,
     }

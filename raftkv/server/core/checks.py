@@ -33,8 +33,10 @@ IMPORTING: Final = Error(
 #: The errors of the checks that follow the slot check, in the order of these checks.
 _ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)
 
-_NOT_FIRST_SHARD: Final = try_again("only shard 1 can change users and cluster settings, nothing was done")
-_NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
+_NOT_FIRST_SHARD: Final = try_again(
+    "only shard 1 can change users and cluster settings, no changes were made"
+)
+_NOT_SERVED: Final = try_again("no changes were made, because this shard does not serve the slot ").text
 
 #: The error for a standalone client that uses the sharded database 0. Its node appends the port number.
 ONLY_CLUSTER_PORT: Final = Error(

@@ -23,7 +23,7 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Session
 
-_NO_LEADER = cluster_down("no leader available, nothing was done")
+_NO_LEADER = cluster_down("no leader available, no changes were made")
 _LATE = unknown_outcome("timed out waiting for the change to complete; check its result with RAFT MEMBERS")
 _HOST_BYTES_MAX = 255
 #: The highest node id that a command accepts. It is far above any id in a membership.
@@ -113,7 +113,7 @@ async def complete(
         ended = await wait_until(poll, timeout_ms)
     except TimeoutError:
         if isinstance(outcome, Waiting):
-            raise CommandError(try_again(f"{outcome.reason}; nothing was done")) from None
+            raise CommandError(try_again(f"{outcome.reason}; no changes were made")) from None
         raise CommandError(late) from None
     if isinstance(ended, Failed):
         raise CommandError(

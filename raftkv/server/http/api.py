@@ -220,13 +220,13 @@ def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None
     keyspace = caller.server.executor.begin_read(0)
     if keyspace.serves(0, prefix + name) and keyspace.peek(prefix + name) is not None:
         raise HttpError(
-            "ERR this Idempotency-Key was used before the cluster was sharded, nothing was done", 422
+            "ERR this Idempotency-Key was used before the cluster was sharded, no changes were made", 422
         )
     return b"%b{%b}%b" % (prefix, tag_of(slot), name)
 
 
 def _condition_failed() -> HttpError:
-    return HttpError("ERR precondition failed, nothing was done", 412)
+    return HttpError("ERR precondition failed, no changes were made", 412)
 
 
 # -- arbitrary commands -------------------------------------------------------------------------
@@ -362,7 +362,7 @@ async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> 
 
 
 async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
-    too_large = f"ERR request body is larger than {bytes_max} bytes, nothing was done"
+    too_large = f"ERR request body is larger than {bytes_max} bytes, no changes were made"
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise HttpError("ERR request body must not be compressed", 415)
     if request.headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
@@ -383,7 +383,7 @@ async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -
                 await caller.reserve(len(chunk))
             body += chunk
     except web.RequestPayloadError:
-        raise HttpError("ERR malformed request body, nothing was done") from None
+        raise HttpError("ERR malformed request body, no changes were made") from None
     return bytes(body)
 
 

@@ -28,9 +28,9 @@ _STEP_BYTES: Final = 64 << 10
 _COPIES: Final = 3
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
-_OVERLOADED: Final = "TRYAGAIN this node is overloaded with HTTP requests, nothing was done"
+_OVERLOADED: Final = "TRYAGAIN this node is overloaded with HTTP requests, no changes were made"
 _DROPPED: Final = "UNKNOWN the command was executed, but there is not enough memory for its reply"
-_NOT_STARTED: Final = "TRYAGAIN the node closed the connection, nothing was done"
+_NOT_STARTED: Final = "TRYAGAIN the node closed the connection, no changes were made"
 
 #: HTTP status codes by Redis error prefix. The default is 400.
 _STATUSES: Final = {

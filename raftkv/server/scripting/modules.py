@@ -33,7 +33,7 @@ def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
             log.exception(
                 "command %s failed and was rolled back (%d similar errors suppressed)", name, omitted
             )
-        return Error(f"ERR '{name}' failed, nothing was done; see the log of the node that ran it")
+        return Error(f"ERR '{name}' failed, no changes were made; see the log of the node that ran it")
 
     for source in filter(None, map(str.strip, config.command_modules.split(","))):
         try:

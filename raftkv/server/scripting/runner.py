@@ -352,7 +352,7 @@ class ScriptRunner:
             if len(keyspace.rows.undo) + len(self._publications) > self._earlier_count:
                 raise ScriptAborted(NO_SPACE)
         elif unserved_slot(refusal) is not None:
-            return NON_LOCAL_KEY  # MOVED would say that nothing was done, but the script may have written
+            return NON_LOCAL_KEY  # MOVED would say that no changes were made, but the script may have written
         return refusal
 
     def _check(self, args: list[bytes]) -> Reply:

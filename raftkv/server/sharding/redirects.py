@@ -24,7 +24,7 @@ from raftkv.server.sharding.state.map import SlotMap, report_of
 
 #: Same message as in Redis.
 _NO_OWNER: Final = cluster_down("Hash slot not served")
-_STILL_MOVING: Final = try_again("the slot is being migrated to another shard, nothing was done")
+_STILL_MOVING: Final = try_again("the slot is being migrated to another shard, no changes were made")
 
 
 @dataclass(slots=True)

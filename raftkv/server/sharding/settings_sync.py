@@ -269,14 +269,14 @@ class SettingsSync:
 
 def _no_first_shard(reason: str) -> Error:
     return cluster_down(
-        f"cannot change users or cluster settings without shard 1, nothing was done: {reason}"
+        f"cannot change users or cluster settings without shard 1, no changes were made: {reason}"
     )
 
 
 def _shards_lag(numbers: list[int]) -> Error:
     """Return the error for a change that shard 1 has stored, but the shards `numbers` have not copied.
 
-    The prefix is UNKNOWN, because any other error would tell the client that nothing was done.
+    The prefix is UNKNOWN, because any other error would tell the client that no changes were made.
     """
     names = ", ".join(f"shard {number}" for number in numbers)
     return unknown_outcome(f"the change is committed and will propagate, but has not yet reached {names}")

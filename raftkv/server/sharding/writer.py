@@ -15,7 +15,7 @@ from raftkv.server.core.resp.replies import NO_SPACE, Reply, try_again, unknown_
 from raftkv.server.core.session.session import Session
 from raftkv.server.sharding.state.migration import Step, command_of
 
-NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
+NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; no changes were made")
 _UNKNOWN: Final = unknown_outcome("the change was proposed, but timed out; its outcome is unknown")
 
 

@@ -390,7 +390,7 @@ class Faults:
     async def _wait_until_promoted(self, node: NodeProcess, old_id: int) -> None:
         """Wait until `node` is a voter and `old_id` no longer is."""
         deadline = time.monotonic() + _TAKEN_IN_SECONDS_MAX
-        text = "nothing was heard of it"
+        text = "no report was received"
         while time.monotonic() < deadline:
             raft = await asyncio.to_thread(node.raft)
             new_id = int(raft.get("raft_node_id", old_id))

@@ -35,7 +35,7 @@ def test_generation_is_complete_once_no_reply_is_pending() -> None:
 
 
 def test_rejected_operations_are_not_part_of_the_history() -> None:
-    """docs/use/guarantees.md: after -MOVED, -CLUSTERDOWN, -TRYAGAIN and -LOADING nothing was done."""
+    """docs/use/guarantees.md: after -MOVED, -CLUSTERDOWN, -TRYAGAIN and -LOADING no changes were made."""
     recorder = Recorder()
     refused, answered = _begun(recorder), _begun(recorder)
     recorder.refuse(refused)

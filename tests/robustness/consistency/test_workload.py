@@ -47,7 +47,7 @@ def _is_any_over(recorder: Recorder) -> bool:
 
 
 def test_definite_error_is_noted_as_not_done(tmp_path: Path) -> None:
-    """docs/use/guarantees.md, -TRYAGAIN: nothing was done."""
+    """docs/use/guarantees.md, -TRYAGAIN: no changes were made."""
     recorder, history = _used(tmp_path, b"-TRYAGAIN later\r\n", until=_is_any_over)
     assert history.operations == []
     assert recorder.stats.outcomes["cluster", REFUSED] > 0

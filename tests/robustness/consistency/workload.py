@@ -24,7 +24,7 @@ from tests.support.cluster import NodeProcess
 from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
 from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands
 
-#: Errors after which nothing was done.
+#: Errors after which no changes were made.
 REFUSALS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF"})
 #: An error with an unknown outcome.
 _UNKNOWN = "UNKNOWN"
@@ -229,7 +229,11 @@ def named_node(reply: object, nodes: Sequence[NodeProcess]) -> NodeProcess | Non
 
 def is_script_refusal(reply: object) -> bool:
     """True if a script was undone, because it took too long."""
-    return error_prefix(reply) == "ERR" and "script" in str(reply) and str(reply).endswith("nothing was done")
+    return (
+        error_prefix(reply) == "ERR"
+        and "script" in str(reply)
+        and str(reply).endswith("no changes were made")
+    )
 
 
 async def _pause(stop: asyncio.Event, seconds: float) -> None:

@@ -167,7 +167,7 @@ def too_much(arena: Arena, source: random.Random) -> None:
     port = arena.leader.port
     with Wire(port) as wire:
         reply = wire.call("SET", "{h}huge", bytes(3 << 20))
-        assert str(reply).startswith("ERR the request is larger than command-bytes-max, nothing was done")
+        assert str(reply).startswith("ERR the request is larger than command-bytes-max, no changes were made")
         assert wire.call("EXISTS", "{h}huge") == 0
     for announced in (70 << 20, 80 << 20):
         with Bare(source.choice(arena.client_ports())) as bare:

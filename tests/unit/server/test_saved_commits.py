@@ -178,7 +178,7 @@ def test_a_deletion_that_was_undone_aborts_no_transaction() -> None:
     node.set(command_bytes_max=1 << 20)
     undone = script("redis.call('set', 'k', 1) redis.call('del', 'k') redis.call('set', 'b', ('x'):rep(2e6))")
     (error,), entries_count = count_entries(node, undone)
-    assert ("nothing was done" in str(error), entries_count) == (True, 0)
+    assert ("no changes were made" in str(error), entries_count) == (True, 0)
     assert node.ask("WATCH k", "MULTI", "SET k 1", "EXEC")[-1] == [b"OK"]
 
 

@@ -34,7 +34,7 @@ from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_
 SET_USER: Final = b"\x00set-user"
 DELETE_USERS: Final = b"\x00delete-users"
 
-PERMISSIONS_CHANGED: Final = try_again("user permissions have changed, nothing was done")
+PERMISSIONS_CHANGED: Final = try_again("user permissions have changed, no changes were made")
 
 #: Maximum total size of the user rows, which nodes load without yielding. Each row counts as at least
 #: `_ROW_BYTES_MIN`.
@@ -203,7 +203,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     )
     summary.size_bytes += new_bytes - old_bytes
     if summary.size_bytes > _USERS_BYTES_MAX:
-        raise CommandError(Error("ERR too many users and rules, nothing was done"))
+        raise CommandError(Error("ERR too many users and rules, no changes were made"))
     if old and not has_same_permissions:
         rows.put(_acl_version_row(old.acl_version), None)
     if new:

@@ -28,7 +28,7 @@ from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Error, Reply
 
 TOO_MANY_WATCHED_KEYS: Final = Error(
-    "ERR clients on this node are watching or blocked on too many keys, nothing was done"
+    "ERR clients on this node are watching or blocked on too many keys, no changes were made"
 )
 #: Errors after which a blocked client keeps waiting and tries again, instead of getting the error.
 _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, PERMISSIONS_CHANGED)

@@ -18,21 +18,21 @@ UNKNOWN: Final = outage(
     unknown_outcome("timed out waiting for the result of the write; it may or may not be applied")
 )
 NOT_TAKEN: Final = outage(
-    try_again("the leader is overloaded or did not accept the write in time, nothing was done")
+    try_again("the leader is overloaded or did not accept the write in time, no changes were made")
 )
-BEHIND: Final = outage(loading("this node is not in sync with the cluster, nothing was done"))
-NO_LEADER: Final = outage(cluster_down("no leader available, nothing was done"))
-LEADER_CHANGED: Final = outage(try_again("leader changed, nothing was done"))
+BEHIND: Final = outage(loading("this node is not in sync with the cluster, no changes were made"))
+NO_LEADER: Final = outage(cluster_down("no leader available, no changes were made"))
+LEADER_CHANGED: Final = outage(try_again("leader changed, no changes were made"))
 NOT_CONFIRMED: Final = outage(cluster_down("could not confirm the read with a quorum"))
 EXPIRY_UNSETTLED: Final = outage(try_again("timed out checking whether the key has expired"))
 #: The standalone port's reply while the node is unavailable. Redis clients wait and retry.
-LOADING: Final = loading("this node has no leader or is out of sync, nothing was done")
-NEW_SHARD: Final = loading("this new shard is still waiting for ACL users from shard 1, nothing was done")
+LOADING: Final = loading("this node has no leader or is out of sync, no changes were made")
+NEW_SHARD: Final = loading("this new shard is still waiting for ACL users from shard 1, no changes were made")
 USERS_IN_MULTI: Final = Error(
     "ERR a sharded cluster cannot change users inside a transaction; send the command outside MULTI"
 )
 TOO_LARGE: Final = Error(
-    "ERR the request is larger than command-bytes-max, nothing was done;"
+    "ERR the request is larger than command-bytes-max, no changes were made;"
     " split it into smaller requests, or give the nodes more memory"
 )
 _NO_MEMORY: Final = (
@@ -42,7 +42,7 @@ _NO_MEMORY: Final = (
 #: The last reply of a connection whose buffered requests were dropped to free memory.
 NO_MEMORY: Final = Error(f"ERR this and all subsequent requests were dropped because {_NO_MEMORY}")
 TOO_LARGE_REQUEST: Final = Error(
-    "ERR the request is too large for this node's memory, nothing was done;"
+    "ERR the request is too large for this node's memory, no changes were made;"
     " split it into smaller requests, or give the nodes more memory"
 )
 EXEC_NO_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {_NO_MEMORY}")

@@ -18,9 +18,9 @@ from raftkv.server.core.resp.replies import NULL_ARRAY, Reply, try_again
 #: the transaction's keys, which gives the slot for MOVED.
 EXEC: Final = b"\x00exec"
 
-TOO_LATE: Final = try_again("the command reached the leader too late, nothing was done")
+TOO_LATE: Final = try_again("the command reached the leader too late, no changes were made")
 #: The node submits EXEC again after this reply, unless the watch is broken; see `Watch`.
-MAY_HAVE_CHANGED: Final = try_again("a watched key may have changed, nothing was done")
+MAY_HAVE_CHANGED: Final = try_again("a watched key may have changed, no changes were made")
 
 
 class Call(Struct, array_like=True):

@@ -147,7 +147,7 @@ class Subscriptions:
             reason = "too many complex patterns in one command"
         else:
             return
-        raise CommandError(Error(f"ERR {reason}, nothing was done"))
+        raise CommandError(Error(f"ERR {reason}, no changes were made"))
 
     def add(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
         """Subscribe a client to a channel or pattern. Return False if it is already subscribed."""

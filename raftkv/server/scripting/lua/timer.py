@@ -95,4 +95,4 @@ class ScriptTimer:
 
 def exceeded(limit: str, kind: type[ScriptAborted] = ScriptAborted) -> ScriptAborted:
     """Return the exception that aborts a script for exceeding `limit`, such as "memory limit"."""
-    return kind(Error(f"ERR the script exceeded the {limit}, nothing was done"))
+    return kind(Error(f"ERR the script exceeded the {limit}, no changes were made"))

@@ -498,7 +498,7 @@ def flush_shard(keyspace: Keyspace) -> None:
     if table is None:  # these keys predate the `shard` setting
         raise CommandError(NOT_SHARDED)
     if table.outgoing is not None and table.outgoing.is_released:  # the target may still need the rows
-        raise CommandError(try_again("slots are being migrated, nothing was done"))
+        raise CommandError(try_again("slots are being migrated, no changes were made"))
     keyspace.flush_db()
     if table.incoming is not None:
         write_table(keyspace, replace(table, incoming=None))

@@ -248,7 +248,7 @@ def test_a_change_that_waited_for_another_for_too_long_was_not_made() -> None:
     cluster.tell_addresses()
     cluster.isolate(1)
     first, second = begin(cluster[1], "RAFT REMOVE 3"), begin(cluster[1], "RAFT REMOVE 2")
-    expected = "TRYAGAIN another membership change is in progress; nothing was done"
+    expected = "TRYAGAIN another membership change is in progress; no changes were made"
     assert str(reply_of(cluster, second)) == expected
     assert str(reply_of(cluster, first)).startswith("UNKNOWN timed out waiting for the change")
     assert cluster.leader is cluster[1]

@@ -120,7 +120,7 @@ def test_members_are_rows_of_names_and_values() -> None:
         b"peer-port": 17005,
         b"match-index": 0,
         b"lag": leader.core.commit_index,
-        b"heard-ms-ago": None,
+        b"last-contact-ms": None,
         b"state": b"probe",
         b"replaces": 3,
         b"snapshot-bytes-done": 5,
@@ -161,7 +161,7 @@ def test_info_has_everything_in_sections() -> None:
         "membership_newest_id:3",
         "membership_changing:0",
         "membership_node2:role=voter,addr=127.0.0.1,port=7002,peer_port=17002,match_index=1,lag=8"
-        ",heard_ms=0,state=replicate",
+        ",last_contact_ms=0,state=replicate",
         "log_first_index:1",
         "log_entries:9",
         "log_dropped_to_index:0",

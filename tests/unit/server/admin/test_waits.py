@@ -124,6 +124,6 @@ def test_an_unblocked_change_never_starts() -> None:
     client.end()
     reply = str(*client.replies())
     assert reply.startswith("TRYAGAIN ")
-    assert reply.endswith("; nothing was done")
+    assert reply.endswith("; no changes were made")
     cluster.run(200)
     assert list(cluster[1].server.status().membership.voters) == [1, 2]

@@ -26,7 +26,7 @@ def test_metrics_require_the_permission_for_info(tmp_path: Path) -> None:
 
 
 def test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome(tmp_path: Path) -> None:
-    """503 means that nothing was done, which is only true of the read."""
+    """503 means that no changes were made, which is only true of the read."""
     (http_port,) = free_ports(1)
     url = f"http://{LOOPBACK}:{http_port}/v1/commands"
 

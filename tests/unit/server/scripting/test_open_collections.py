@@ -18,7 +18,7 @@ from tests.support.driven.cluster import single_node
 from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
-from tests.unit.server.core.executor.limits import MB, assert_nothing_was_done, peak_bytes, script, words
+from tests.unit.server.core.executor.limits import MB, assert_no_changes, peak_bytes, script, words
 from tests.unit.server.scripting.random_scripts import RandomScripts, comparable, request_of
 
 ENDINGS = [*[""] * 8, "error('boom')", "redis.call('set', 'long', ('x'):rep(5e6))"]
@@ -139,7 +139,7 @@ def test_open_collections_count_towards_the_limit_in_bounded_memory(call: bytes,
     replies = []
     assert peak_bytes(lambda: replies.append(replica.write(*request))) < 8 * MB
     assert replies == [TOO_LARGE]
-    assert_nothing_was_done(replica)
+    assert_no_changes(replica)
 
 
 @pytest.mark.slow
@@ -166,8 +166,8 @@ def test_a_failing_handler_undoes_its_script(monkeypatch: pytest.MonkeyPatch) ->
     replica.write(*words("RPUSH l a b c"))
     monkeypatch.setattr(List, "save", lambda _: 1 / 0)
     reply = replica.write(*script(b"redis.call('set', 'k', 1) redis.pcall('lpop', 'l')"))
-    assert reply == Error("ERR internal error, nothing was done")
-    assert_nothing_was_done(replica)
+    assert reply == Error("ERR internal error, no changes were made")
+    assert_no_changes(replica)
 
 
 def test_a_full_disk_undoes_a_script_that_has_only_changed_an_open_collection() -> None:

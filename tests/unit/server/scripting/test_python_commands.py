@@ -15,7 +15,7 @@ from raftkv.server.server import load_commands
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
 MODULE = "tests.unit.server.scripting.sample_commands"
-BUG = "ERR 'fail' failed, nothing was done; see the log of the node that ran it"
+BUG = "ERR 'fail' failed, no changes were made; see the log of the node that ran it"
 UNKNOWN = "ERR unknown command 'DRAW', with args beginning with: 'a' "
 
 
@@ -150,7 +150,7 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
 def test_the_time_limit_ends_a_loop_of_calls() -> None:
     node = single_node(command_modules=MODULE, script_ms_max=20)
     assert texts([node.ask(request)[0] for request in ("FAIL a loop", "GET a")]) == [
-        "ERR the script exceeded the time limit of 20 ms (script-ms-max), nothing was done",
+        "ERR the script exceeded the time limit of 20 ms (script-ms-max), no changes were made",
         None,
     ]
 

@@ -62,7 +62,7 @@ def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
         "redis.pcall('set', 'b', ('x'):rep(2e6))",
     )
     *errors, count = node.ask(*(script(f"redis.call('incr', 'a') {ending}") for ending in endings), INCR)
-    assert ["nothing was done" in str(error) for error in errors] == [False, True, True, True]
+    assert ["no changes were made" in str(error) for error in errors] == [False, True, True, True]
     assert count == [2]
 
 
@@ -165,7 +165,7 @@ def test_a_script_has_the_same_time_limit_whether_or_not_it_has_written(
     reply, count = client.ask(slow, "EXISTS a b")
     if error:
         assert (str(reply), count) == (
-            f"ERR the script exceeded the time limit of {error}, nothing was done",
+            f"ERR the script exceeded the time limit of {error}, no changes were made",
             0,
         )
     else:

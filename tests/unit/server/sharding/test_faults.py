@@ -279,7 +279,7 @@ def test_a_shard_without_quorum_takes_down_only_its_slots_and_those_released_to_
     assert ask_survivor("GET own").startswith("CLUSTERDOWN")
     assert ask_survivor("GET stays") == f"MOVED {slot_of(b'stays')} 127.0.0.1:7101"
     assert shards.ask(1, "INCR released", "INCR stays") == [
-        "TRYAGAIN the slot is being migrated to another shard, nothing was done",
+        "TRYAGAIN the slot is being migrated to another shard, no changes were made",
         2,
     ]
     assert shards.ask(3, "INCR planned") == [2]

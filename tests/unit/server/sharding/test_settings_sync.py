@@ -20,7 +20,7 @@ from tests.support.driven.shards import Shards, texts
 
 QUICK: dict[str, Any] = {"request_timeout_ms": 1500, "leader_wait_ms": 1500}
 LAGS = "UNKNOWN the change is committed and will propagate, but has not yet reached "
-NEW_SHARD = "LOADING this new shard is still waiting for ACL users from shard 1, nothing was done"
+NEW_SHARD = "LOADING this new shard is still waiting for ACL users from shard 1, no changes were made"
 NO_LOGIN = "NOAUTH Authentication required."
 LIBRARY = b"#!lua name=library\nredis.register_function('one', function() return 1 end)"
 
@@ -326,7 +326,7 @@ def test_a_change_behind_the_revocation_of_its_permissions_is_rejected() -> None
     admin.send("ACL SETUSER admin +@all")
     shards.run(20)
     shards.heal()
-    assert replies_of(shards, admin) == ["TRYAGAIN user permissions have changed, nothing was done"]
+    assert replies_of(shards, admin) == ["TRYAGAIN user permissions have changed, no changes were made"]
 
 
 def test_a_removed_shard_forwards_no_change() -> None:
@@ -396,7 +396,7 @@ def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
     shards[2].run_until(lambda: 2 in shards[2].nodes)
     assert ask(shards, shards[2][2], "MULTI", "SET a 1", "EXEC") == [
         b"OK",
-        "LOADING this node is not in sync with the cluster, nothing was done",
+        "LOADING this node is not in sync with the cluster, no changes were made",
         "EXECABORT Transaction discarded because of previous errors.",
     ]
 

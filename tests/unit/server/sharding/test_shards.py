@@ -108,7 +108,7 @@ def test_requests_for_a_released_slot_wait_for_its_new_owner_and_then_give_up() 
     assert early.ask("GET t") == []
     shards.run(1100)
     assert texts(early.replies()) == [
-        "TRYAGAIN the slot is being migrated to another shard, nothing was done"
+        "TRYAGAIN the slot is being migrated to another shard, no changes were made"
     ]
     clients = [shards.leader(1).connect() for _ in requests]
     for client, request in zip(clients, requests, strict=True):

@@ -29,8 +29,8 @@ from raftkv.server.core.session.subscriptions import (
     Verb,
 )
 
-MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB, nothing was done")
-_NAMES_TOO_LONG: Final = Error("ERR channel names exceed 16 MB in total, nothing was done")
+MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB, no changes were made")
+_NAMES_TOO_LONG: Final = Error("ERR channel names exceed 16 MB in total, no changes were made")
 NO_SHARD_CHANNELS: Final = Error(
     "ERR shard channels require the cluster port in a sharded cluster; use it, or PUBLISH and SUBSCRIBE"
 )

@@ -34,10 +34,10 @@ _HEAD: Final = struct.Struct(f">{len(ONCE_MARK)}s16sI")
 _FIRST_LINE: Final = re.compile(rb"(?:([$=*~%])(\d{1,10})|[$*]-1|[-+:,#_][^\r\n]*)\r\n")
 
 OTHER_COMMAND: Final = Error(
-    "ERR idempotency key was used for another command, nothing was done; use a new key for each write"
+    "ERR idempotency key was used for another command, no changes were made; use a new key for each write"
 )
 _NO_RECORD: Final = Error(
-    "WRONGTYPE idempotency key holds other data, nothing was done; use a new key for each write"
+    "WRONGTYPE idempotency key holds other data, no changes were made; use a new key for each write"
 )
 _OWN_KEY: Final = Error(
     "ERR idempotency key must differ from the command's keys; use a new key for each write"

@@ -146,7 +146,7 @@ def test_a_client_woken_for_a_former_leader_gets_tryagain(
     leaders = [cluster[2].clients.context.other_leader()]
     monkeypatch.setattr(type(context), "other_leader", lambda _self: leaders.pop() if leaders else None)
     context.on_tick()
-    assert client.take() == b"-TRYAGAIN leader changed, nothing was done\r\n"
+    assert client.take() == b"-TRYAGAIN leader changed, no changes were made\r\n"
 
 
 def test_a_rejected_pop_is_tried_again_after_a_pause() -> None:

@@ -16,7 +16,7 @@ from tests.support.wire import request_bytes
 from tests.unit.server.core.clients.conversations import MOVED_TO_1, talk
 
 MOVED_TO_2 = b"-MOVED 15495 127.0.0.1:7002\r\n"
-CLUSTER_DOWN = b"-CLUSTERDOWN no leader available, nothing was done\r\n"
+CLUSTER_DOWN = b"-CLUSTERDOWN no leader available, no changes were made\r\n"
 NOT_CONFIRMED = b"-CLUSTERDOWN could not confirm the read with a quorum\r\n"
 UNKNOWN = b"-UNKNOWN timed out waiting for the result of the write; it may or may not be applied\r\n"
 

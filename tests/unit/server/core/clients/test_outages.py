@@ -7,7 +7,7 @@ import pytest
 from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
 
-LOADING = b"-LOADING this node has no leader or is out of sync, nothing was done\r\n"
+LOADING = b"-LOADING this node has no leader or is out of sync, no changes were made\r\n"
 SCRIPT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]
 
 
@@ -165,7 +165,7 @@ def test_a_write_behind_a_timed_out_write_is_not_executed() -> None:
 def test_a_script_can_return_the_text_of_any_error() -> None:
     client = three_nodes()[2].connect_standalone()
     client.send(
-        [b"EVAL", b"return redis.error_reply('CLUSTERDOWN no leader available, nothing was done')", b"0"]
+        [b"EVAL", b"return redis.error_reply('CLUSTERDOWN no leader available, no changes were made')", b"0"]
     )
     client.cluster.run(50)
     assert (client.take()[:12], client.is_closed) == (b"-CLUSTERDOWN", False)
@@ -240,7 +240,7 @@ def test_a_deposed_leader_does_not_forward_its_own_long_script() -> None:
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     cluster.heal()
     cluster.run(500)
-    assert client.take().endswith(b"nothing was done\r\n")
+    assert client.take().endswith(b"no changes were made\r\n")
     assert cluster[2].connect_standalone().ask("GET n") == [None]
 
 

@@ -322,7 +322,7 @@ def test_a_follower_that_waits_for_a_snapshot_rejects_writes() -> None:
     client, late = cluster[2].connect_like_http(), cluster[2].connect_like_http()
     client.send("INCR b")
     cluster.run(1020)
-    assert client.take() == b"-LOADING this node is not in sync with the cluster, nothing was done\r\n"
+    assert client.take() == b"-LOADING this node is not in sync with the cluster, no changes were made\r\n"
     late.send("INCR b")
     cluster[3].copies.is_slow = False
     cluster.run(200)

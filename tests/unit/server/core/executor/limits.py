@@ -28,7 +28,7 @@ def words(line: str) -> list[bytes]:
     return line.encode().split()
 
 
-def assert_nothing_was_done(replica: Replica) -> None:
+def assert_no_changes(replica: Replica) -> None:
     changes = decode_payload(replica.last_entry).changes
     assert [*changes.puts, *changes.deltas, *changes.ranges, *changes.set_and_removed] == []
     check_cache(replica)

@@ -92,4 +92,4 @@ def test_check_finds_a_corrupt_chunk(replica: Replica, chunk: bytes) -> None:
     rows = dict(replica.all_rows())
     rows[max(row_key for row_key in rows if row_key[0] == ELEMENTS)] = chunk
     fault = TreeCheck(rows.get).check_value(key_row(0, b"a"), rows[key_row(0, b"a")])
-    assert fault.startswith("its string is damaged")
+    assert fault.startswith("corrupt string")

@@ -41,7 +41,7 @@ from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.executor.large_collections import filled, names
 
-INTERNAL_ERROR = Error("ERR internal error, nothing was done")
+INTERNAL_ERROR = Error("ERR internal error, no changes were made")
 RUNS = st.lists(st.builds(SubBatch, st.integers(0, 15), st.lists(st.lists(st.binary(), min_size=1))))
 PAYLOADS = st.builds(
     Payload,

@@ -23,7 +23,7 @@ from raftkv.server.core.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG,
 from raftkv.server.scripting.runner import Scripts
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.unit.server.core.executor.large_collections import clear_all, filled, names
-from tests.unit.server.core.executor.limits import MB, assert_nothing_was_done, peak_bytes, script, words
+from tests.unit.server.core.executor.limits import MB, assert_no_changes, peak_bytes, script, words
 from tests.unit.server.rdb.payloads import bomb, sealed
 
 INCR = [b"INCR", b"n"]
@@ -99,7 +99,7 @@ def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper
     )
     assert replies == [TOO_LARGE]
     assert "command-bytes-max" in TOO_LARGE.text
-    assert_nothing_was_done(replica)
+    assert_no_changes(replica)
     assert replica.write(*INCR) == 1
 
 
@@ -240,14 +240,14 @@ def test_work_beyond_two_thirds_of_busy_ms_max_is_undone(wrap: Wrapper, args: li
     replica = slowed(stocked(), 600)
     assert replica.write(*wrap(args)) is TOO_SLOW
     assert "busy-ms-max" in TOO_SLOW.text
-    assert_nothing_was_done(replica)
+    assert_no_changes(replica)
     assert replica.write(*INCR) == 1
 
 
 def test_a_transaction_of_many_short_commands_has_the_same_time_limit() -> None:
     replica = slowed(Replica(), 600)
     assert replica.write(*transaction(*[INCR] * 200)) is TOO_SLOW
-    assert_nothing_was_done(replica)
+    assert_no_changes(replica)
 
 
 def test_a_script_gets_only_the_time_that_its_transaction_has_left() -> None:
@@ -257,7 +257,7 @@ def test_a_script_gets_only_the_time_that_its_transaction_has_left() -> None:
     assert replica.write(*transaction(*[INCR] * 20, loop)) is TOO_SLOW
     calls = replica.executor.counts.calls
     assert (calls[b"incr"], calls[b"ping"]) == (1, 0)
-    assert_nothing_was_done(replica)
+    assert_no_changes(replica)
 
 
 # -- strings and replies ------------------------------------------------------------------------

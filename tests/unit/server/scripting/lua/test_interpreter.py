@@ -77,7 +77,7 @@ def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, 
     ],
 )
 def test_limit_holds_with_plenty_of_time(engine: LuaEngine, limit: str, text: str) -> None:
-    assert f"ERR the script exceeded the {limit}, nothing was done" in repr(run(engine, text))
+    assert f"ERR the script exceeded the {limit}, no changes were made" in repr(run(engine, text))
 
 
 @pytest.mark.parametrize(
