@@ -362,7 +362,7 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
         (b"\x00other", b"", "unknown row kind"),
         (b"\x09", b"", "unknown row kind"),
         (b"\x02\x00", b"", "key is too short"),
-        (layout.key_row(9, b"k"), b"", "it has 0 bytes, expected at least 17"),
+        (layout.key_row(9, b"k"), b"", "has 0 bytes, expected at least 17"),
         (layout.key_row(9, b"k"), layout.pack_value(99, 0, 1, b""), "unknown type 99"),
         (layout.key_row(9, b"k"), layout.pack_value(1, 0, 10**6, b""), "version 1000000 exceeds"),
         (b"\x04\x00", b"", "key is too short"),
