@@ -35,7 +35,7 @@ def raftkv_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]
 @pytest.fixture
 def raftkv_url(raftkv_node: LocalNode) -> str:
     """The redis:// URL of a raftkv node. All keys are deleted before each test."""
-    with socket.create_connection((raftkv_node.host, raftkv_node.port), timeout=60) as connection:
+    with socket.create_connection((raftkv_node.host, raftkv_node.standalone_port), timeout=60) as connection:
         connection.sendall(b"FLUSHALL\r\n")
         reply = connection.recv(1024)
     if reply != b"+OK\r\n":
@@ -109,4 +109,4 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None
         directory = pyfuncitem.config.invocation_params.dir
         path = path.relative_to(directory) if path.is_relative_to(directory) else path
         name = shlex.quote(f"{path}::{pyfuncitem.nodeid.partition('::')[2]}")
-        outcome.excinfo[1].add_note(f"Repeat it with: pytest {name} --raftkv-seed={seed}")
+        outcome.excinfo[1].add_note(f"To reproduce: pytest {name} --raftkv-seed={seed}")

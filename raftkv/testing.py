@@ -33,9 +33,9 @@ class LocalNode:
 
     def __init__(self, data_dir: Path, log_path: Path, ports: Sequence[int]) -> None:
         self.host = _HOST
-        #: `port` is the standalone port, which behaves like a single Redis server.
-        self.port, self.cluster_port, self.sentinel_port, self.http_port, self.peer_port = ports
-        self.url = f"redis://{self.host}:{self.port}"
+        #: The standalone port behaves like a single Redis server.
+        self.standalone_port, self.cluster_port, self.sentinel_port, self.http_port, self.peer_port = ports
+        self.url = f"redis://{self.host}:{self.standalone_port}"
         self.log_path = log_path
         self._data_dir = data_dir
         #: None while the node is stopped.
@@ -58,7 +58,7 @@ class LocalNode:
             *(sys.executable, "-P", "-m", "raftkv", "serve", *options),
             f"--data-dir={self._data_dir}",
             f"--port={self.cluster_port}",
-            f"--standalone-port={self.port}",
+            f"--standalone-port={self.standalone_port}",
             f"--sentinel-port={self.sentinel_port}",
             f"--http-port={self.http_port}",
             f"--peer-port={self.peer_port}",
@@ -99,7 +99,7 @@ class LocalCluster:
     def __init__(self, directory: str | Path, nodes: int = 3, **settings: object) -> None:
         """Start the nodes, and wait until all of them are ready.
 
-        `directory` receives their data and logs. `settings` apply to all nodes, for example
+        `directory` holds their logs and temporary data. `settings` apply to all nodes, for example
         `maxmemory="100mb"`. Raises ValueError if `nodes` is below 1.
         """
         directory = Path(directory).absolute()

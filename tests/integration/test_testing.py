@@ -37,12 +37,12 @@ def test_a_node_keeps_its_port_and_outlives_the_thread_that_restarts_it(tmp_path
     with LocalCluster(tmp_path, nodes=1, report_replicas=True) as cluster:
         node = cluster.kill_leader()
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
-            other.bind((node.host, node.port))
+            other.bind((node.host, node.standalone_port))
         with ThreadPoolExecutor() as thread:
             thread.submit(cluster.restart, node).result()
         assert cluster.leader() is node
         with redis.Redis(*cluster.sentinels[0]) as sentinel:
-            assert sentinel.sentinel_masters()["mymaster"]["port"] == node.port
+            assert sentinel.sentinel_masters()["mymaster"]["port"] == node.standalone_port
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((node.host, node.port))
+        socket.create_connection((node.host, node.standalone_port))
     assert list(tmp_path.iterdir()) == [node.log_path]

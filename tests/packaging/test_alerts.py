@@ -164,7 +164,7 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "disk is short": (lambda node_id, _: {"raftkv_writes_rejected": node_id == 2}, {"WritesRejected": 1}),
     "other data, until the leader restarts": (
         lambda node_id, minutes: {MISMATCH: minutes == 0} if node_id == 1 else {},
-        {"DigestMismatch": 0},
+        {"DataMismatch": 0},
     ),
     "wrong clock": (lambda node_id, _: {CLOCK_ERROR: -2} if node_id == 1 else {}, {"ClockSkew": 1}),
     "time is ahead": (lambda node_id, _: {TIME_LEAD: 2} if node_id == 1 else {}, {"ClusterTimeAhead": 1}),

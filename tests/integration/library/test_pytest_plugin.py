@@ -42,7 +42,7 @@ async def test_each_order_is_sold_once(simulation):
 def test_retry_without_once_is_found_and_can_be_repeated(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_shop=SHOP.format(caller="client"))
     output = pytester.runpytest("-x", "--tb=short").stdout.str()
-    failure = re.search(r"^E +assert \d+ == \d+\n(?:E .*\n)*?E +Repeat it with: pytest (.*)", output, re.M)
+    failure = re.search(r"^E +assert \d+ == \d+\n(?:E .*\n)*?E +To reproduce: pytest (.*)", output, re.M)
     assert failure, output
     again = pytester.runpytest(*shlex.split(failure[1]), "--tb=short")
     again.assert_outcomes(failed=1)

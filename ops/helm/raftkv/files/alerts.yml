@@ -33,7 +33,7 @@ groups:
           summary: "{{ $labels.instance }} is rejecting writes because it or a majority of nodes is low on disk space."
 
       # Only the leader exports this metric. The range spans elections, and keeps firing after a quick resync.
-      - alert: RaftkvDigestMismatch
+      - alert: RaftkvDataMismatch
         expr: max by (job, shard, member) (max_over_time(raftkv_digest_mismatch[30m])) == 1
         labels: {severity: critical}
         annotations:
