@@ -57,7 +57,7 @@ metrics:
   # Labels that Prometheus uses to select PodMonitors and PrometheusRules.
   labels: {}
 
-# docs/operate/backups.md explains the next three sections.
+# See docs/operate/kubernetes.md#backups for the next three sections.
 backup:
   # The archive URL, such as s3://bucket/prod. Creates the `backup` user and runs the backup agent.
   url: ""
