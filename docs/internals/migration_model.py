@@ -22,7 +22,7 @@ the group held may lose writes, and they resume from an earlier state or empty. 
 `sharding.state.repair`, and migrations interleave with them. Any plan that was ever made may arrive at any
 time. The model omits expiry, versions, counters, the cache, and the slot map for clients.
 
-A *cut* restores all groups to the same log time. Clock skew is unbounded, so only two rules order their
+A *cut* restores all groups to the same cluster time. Clock skew is unbounded, so only two rules order their
 entries: a last chunk is no earlier than its release, and a finish is no earlier than its last chunk. In each
 cut that these rules allow, the repair must assign every slot to its last writer, with all keys.
 
@@ -92,8 +92,8 @@ BROKEN = {
     "replacement_ignored": "an old incarnation serves slots although it has seen the list that replaces it",
     "duplicate_continues": "a duplicate first group serves slots although its peers expect a different one",
     "stop_gives_slots_up": "a group that stops lets the purge delete its keys, before any repair",
-    "target_keeps_its_time": "the last chunk may have an earlier log time than the release",
-    "source_keeps_its_time": "a finish may have an earlier log time than the last chunk",
+    "target_keeps_its_time": "the last chunk may have an earlier cluster time than the release",
+    "source_keeps_its_time": "a finish may have an earlier cluster time than the last chunk",
 }
 KEYS_PER_SLOT = 2
 OVERLAY_MAX = 2
@@ -818,7 +818,7 @@ def check_revived(world: World, rows: Rows, slot: int) -> None:
 
 
 def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
-    """Yield the states that the groups can have at one log time. No group may have been restored.
+    """Yield the states that the groups can have at one cluster time. No group may have been restored.
 
     Of the successive states with the same slots and outgoing move, only the last one is used.
     """
