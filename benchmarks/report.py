@@ -26,7 +26,7 @@ from benchmarks.workload import APPLICATION_MIX, SECTIONS, VALUE_BYTES, WORKLOAD
 from tests.support.cluster import CHECKOUT
 
 PERFORMANCE_PAGE = CHECKOUT / "docs/internals/performance.md"
-PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE, CHECKOUT / "docs/operate/sizing.md")
+PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE)
 #: The chart of the `applications` part.
 PLOT = PERFORMANCE_PAGE.with_name("bench.svg")
 REGION = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)

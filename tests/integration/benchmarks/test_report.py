@@ -114,15 +114,15 @@ def test_chart_matches_the_performance_page() -> None:
 
 
 def test_documentation_has_a_place_for_each_published_part() -> None:
-    readme, performance, sizing = (
+    readme, performance = (
         [name for _, name, _ in report.REGION.findall(page.read_text())] for page in report.PAGES
     )
     assert readme == ["applications-short", "cloud-short"]
-    assert sizing == ["cloud-disks"]
     assert performance == [
         "applications",
         "applications-details",
         "cloud",
+        "cloud-disks",
         "commands",
         "sweep",
         "bulk",
