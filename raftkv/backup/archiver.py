@@ -429,7 +429,7 @@ class Archiver:
                 )
             chain = self._chain
             if chain.end.index < position.index:
-                raise NodeUnavailable(str(node), "did not send the log up to its snapshot")
+                raise NodeUnavailable(str(node), "did not send the log entries preceding its snapshot")
             log_bytes = chain.log_bytes
             log.info("%s: copying a snapshot (%d MB) from %s", self, manifest.size_bytes >> 20, node)
             try:

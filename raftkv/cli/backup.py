@@ -37,7 +37,7 @@ UrlArgument = Annotated[
     str, typer.Argument(metavar="URL", help="Archive location: a directory, or an s3://, gs:// or az:// URL.")
 ]
 ShardOption = Annotated[
-    int | None, typer.Option("--shard", min=1, metavar="NUMBER", help="Limit to this shard.")
+    int | None, typer.Option("--shard", min=1, metavar="NUMBER", help="Operate on this shard only.")
 ]
 AtOption = Annotated[
     str | None,
@@ -132,7 +132,9 @@ def backup(
     shard_number: ShardOption = None,
     ready_file: Annotated[
         Path | None,
-        typer.Option("--ready-file", metavar="FILE", help="File that exists while --follow is healthy."),
+        typer.Option(
+            "--ready-file", metavar="FILE", help="Readiness file; exists while --follow is healthy."
+        ),
     ] = None,
 ) -> None:
     """Back up all shards of a running cluster, or list or verify backups.
@@ -152,7 +154,9 @@ def backup(
     if ready_file and not follows:
         raise ConfigError("requires --follow", source="--ready-file")
     if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
-        raise ConfigError("only decrypts; pass the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
+        raise ConfigError(
+            "is only used for decryption; pass the public key with --encrypt-to", source="RAFTKV_KEY_FILE"
+        )
     retention_ms = None if retention is None else duration_ms_of(retention, option="--retention")
     interval_ms = duration_ms_of(snapshot_interval, option="--snapshot-every")
     rate_bytes = rate_bytes_of(rate, option="--rate")

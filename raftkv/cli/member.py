@@ -39,7 +39,7 @@ _Address = Annotated[
     str,
     typer.Argument(
         metavar="HOST:PORT[@PEER_PORT]",
-        help="Address of a running node that is empty, is a learner, has changed address or was removed."
+        help="Address of a running node: an empty node, a learner, or a moved or removed member."
         " PEER_PORT defaults to PORT + 10000.",
     ),
 ]

@@ -222,7 +222,8 @@ def finish_import(
     options: ClusterOptions,
     url: Annotated[str | None, typer.Argument(metavar="SOURCE", help="URL of the source master.")] = None,
     is_forced: Annotated[
-        bool, typer.Option("--force", help="Finish immediately with the data so far; SOURCE is not needed.")
+        bool,
+        typer.Option("--force", help="Finish immediately with the data imported so far. SOURCE is optional."),
     ] = False,
     timeout_seconds: Annotated[
         int, typer.Option("--timeout", min=0, metavar="SECONDS", help="Maximum time to wait.")
@@ -268,7 +269,7 @@ def export(
     options: ClusterOptions,
     path: Annotated[Path, typer.Argument(metavar="FILE", help="The RDB file to create, such as dump.rdb.")],
     url: Annotated[
-        str | None, typer.Option("--backup", metavar="URL", help="Export an archive instead of a cluster.")
+        str | None, typer.Option("--backup", metavar="URL", help="Export from a backup instead of a cluster.")
     ] = None,
     at: AtOption = None,
     cluster: ClusterOption = "",

@@ -207,7 +207,7 @@ def repair(
     options: Options,
     others: Annotated[
         list[str] | None,
-        typer.Argument(metavar="HOST:PORT...", help="One node of each other shard whose addresses changed."),
+        typer.Argument(metavar="HOST:PORT...", help="One node from each shard whose addresses changed."),
     ] = None,
     is_whole: Annotated[
         bool,

@@ -97,7 +97,7 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
     try:
         comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
     except DecodeError as error:
-        log.warning("ignoring invalid corruption check state: %s", error)
+        log.warning("ignoring invalid consistency check state: %s", error)
         comparison = Comparison()
     if scan is None or comparison.first is None:
         return PendingDigest(comparison)

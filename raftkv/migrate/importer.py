@@ -298,7 +298,9 @@ class _PartImporter:
         if not all(position.snapshot or spool.has(position.offset) for position in known):
             # After a failover, PSYNC would not detect that one shard is ahead of the new master.
             if len(set(self._positions.values())) > 1:
-                raise MustStartOver(f"{self._options.directory} is missing writes that only some shards have")
+                raise MustStartOver(
+                    f"{self._options.directory} is missing writes that some shards already applied"
+                )
             (position,) = known
             spool.begin_stream(position.replication_id, position.offset)
         find_master = partial(_current_master, masters, self._name)
@@ -324,7 +326,7 @@ class _PartImporter:
             with spool.snapshot_path.open("rb") as file:
                 reader = await _verified(file, spool.snapshot_path, self._limits, self._reporter)
                 if any(each.snapshot not in ("", reader.fingerprint) for each in self._known_positions):
-                    raise MustStartOver(f"{spool.snapshot_path} is a different snapshot")
+                    raise MustStartOver(f"{spool.snapshot_path} is not the snapshot being imported")
                 await self._copy_snapshot(reader)
         spool.snapshot_path.unlink(missing_ok=True)
         if self._options.follows:

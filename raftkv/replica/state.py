@@ -320,7 +320,7 @@ class Schema:
             with self._naming(name):
                 function = inspect.getattr_static(self._kind, name, None)
                 if name.startswith("_") or not inspect.isfunction(function):
-                    raise TypeError("a client can only read with a public method that is not a command")
+                    raise TypeError("a client read must call a public method that is not a command")
                 self._reads[name] = Method(function)
         return self._reads[name]
 

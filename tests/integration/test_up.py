@@ -181,7 +181,7 @@ def test_up_exits_with_code_1_when_no_node_is_left(tmp_path: Path) -> None:
     with running(tmp_path / "data", port, "--nodes", "1", "--no-restart") as up:
         up.line_with("the cluster is ready")
         os.kill(up.status()["nodes"][0]["pid"], signal.SIGKILL)
-        up.line_with("no node is left running")
+        up.line_with("all nodes have exited")
         assert up.process.wait() == 1
 
 

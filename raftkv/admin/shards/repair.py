@@ -48,7 +48,7 @@ class Effect:
         """Yield a description of each data loss that requires `--accept-loss`."""
         shard = f"shard {self.number}"
         if self.lost:
-            yield f"{shard} owns but is missing the keys of {_text_of(self.lost)}"
+            yield f"{shard} is missing the keys of {_text_of(self.lost)}"
         if self.proof and self.reassigned:
             yield f"{shard} may have accepted split-brain writes to {_text_of(self.reassigned)}"
         if self.proof and self.proof.kind == "replaced":
@@ -63,7 +63,7 @@ class Effect:
         if self.reassigned and self.proof:
             yield f"  it DELETES ITS KEYS, including any split-brain writes, in {_text_of(self.reassigned)}"
         elif self.reassigned:
-            yield f"  it no longer owns, and deletes its stale keys in, {_text_of(self.reassigned)}"
+            yield f"  it gives up ownership and deletes its stale keys in {_text_of(self.reassigned)}"
         if self.lost:
             yield f"  it has LOST ALL KEYS in {_text_of(self.lost)}"
         if self.lost and self.proof and self.proof.kind == "duplicate":

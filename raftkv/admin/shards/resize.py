@@ -115,7 +115,7 @@ async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
     leader = client_of(cluster, first, seconds_max=_CONFIRM_SECONDS)
     while number not in (state := await fetch_leader_view(leader)).removed:
         if find_shard(state, number).slots:
-            await leader.pause(f"shard {number} has slots again")
+            await leader.pause(f"shard {number} received new slots during the removal")
             return False
         if number in state.leaving:
             cluster.reporter.waiting(f"removing shard {number}: {state.leaving[number]}")

@@ -114,7 +114,7 @@ class Supervisor:
             all_down = asyncio.ensure_future(asyncio.wait(node_tasks, return_when=asyncio.FIRST_EXCEPTION))
             others = [asyncio.ensure_future(self._watch()), asyncio.ensure_future(self._stop.wait())]
             await asyncio.wait((all_down, *others), return_when=asyncio.FIRST_COMPLETED)
-            self._screen.say("stopping" if self._stop.is_set() else "no node is left running")
+            self._screen.say("stopping" if self._stop.is_set() else "all nodes have exited")
             for task in others:
                 task.cancel()
             for node in self._nodes.values():
@@ -261,7 +261,7 @@ class Supervisor:
         self._stop.set()
         # A second Ctrl-C means that the user does not want to wait.
         if self._stop_requests > 1:
-            self._screen.say(f"{number.name} again: killing the nodes")
+            self._screen.say(f"received {number.name} again: killing the nodes")
             for node in self._nodes.values():
                 node.kill()
 

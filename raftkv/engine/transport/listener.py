@@ -206,7 +206,7 @@ class Listener:
         self._half_open.pop(connection).cancel()
         older = self._identified.pop((hello.sender.node_id, hello.channel), None)
         if older is not None:
-            self.log_problem(older, "closed: the peer opened a new one")
+            self.log_problem(older, "closed: the peer reconnected")
             older.end()
         connection.hello = hello
         self._identified[hello.sender.node_id, hello.channel] = connection
@@ -251,7 +251,7 @@ class Listener:
         if tls is None:
             return PeerRefusal("tls_cluster is off") if connection.is_tls else None
         if request.has_tried_tls:
-            return PeerRefusal("TLS downgrade detected: something between the nodes strips TLS")
+            return PeerRefusal("TLS downgrade detected: an intermediary strips TLS")
         return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not connection.is_tls else None
 
     def close_unauthorized(self) -> None:

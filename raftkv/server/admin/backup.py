@@ -90,7 +90,11 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
             return json.encode(_state_of(probe, session))
         if word == b"mark":
             entry_id = engine.group.proposer.maybe_log_time()
-            return try_again("this node cannot append an entry now") if entry_id is None else entry_id.index
+            return (
+                try_again("this node cannot append log entries right now")
+                if entry_id is None
+                else entry_id.index
+            )
         if word == b"log":
             return _read_log(engine, args)
         if len(args[4]) > _NAME_BYTES_MAX:

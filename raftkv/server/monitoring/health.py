@@ -360,7 +360,7 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if node.is_partitioned:
         faults.append(("partitioned", "is disconnected from the leader"))
     elif node.is_commit_stalled:
-        faults.append(("commits stalled", "is waiting on stalled commits"))
+        faults.append(("commits stalled", "reports stalled commits"))
     if node.lag is not None and node.lag > _LAG_MAX and not node.corruption:
         faults.append(("lagging", f"is {node.lag} entries behind"))
     if node.disk in DISK_TEXTS:
@@ -409,7 +409,7 @@ def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:
     for name, ids_by_value in ids_by_setting.items():
         if len(ids_by_value) > 1:
             values = "; ".join(f"{value} on {name_nodes(ids)}" for value, ids in sorted(ids_by_value.items()))
-            notes.append(f"{name} differs between nodes, which is safe: {values}")
+            notes.append(f"{name} differs between nodes (harmless): {values}")
     return notes
 
 

@@ -252,7 +252,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_voters_active", "gauge",
-            "Number of voters in recent contact with this node, including itself. Only the leader sees all.",
+            "Number of recently reachable voters, including this node. Accurate only on the leader.",
             lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
         Metric(
@@ -273,12 +273,12 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_digest_last_pass_timestamp_seconds", "gauge",
-            "Unix time at which the corruption check last completed a full pass, or 0 if it never has.",
+            "Unix time at which the consistency check last completed a full pass, or 0 if it never has.",
             lambda s: s.status.comparison.last_pass_ms // 1000,
         ),
         Metric(
             "raftkv_digest_verified", "gauge",
-            "1 if the member's data matched the majority throughout the last full corruption check.",
+            "1 if the member's data matched the majority throughout the last full consistency check.",
             lambda s: {m.node_id: m.node_id in s.status.comparison.verified for m in s.status.members},
             ("member",),
         ),

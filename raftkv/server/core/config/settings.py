@@ -107,7 +107,7 @@ class ServerConfig(EngineConfig):
         "", Text(may_be_empty=True), "availability zone of this node, reported to clients and in the status"
     )
     sentinel_name: str = _setting("mymaster", Text(), "master name that Sentinel clients look up")
-    sentinel_auth: bool = _setting(False, Flag(), "require authentication on the Sentinel port too")
+    sentinel_auth: bool = _setting(False, Flag(), "also require authentication on the Sentinel port")
     report_replicas: bool = _setting(
         False,
         Flag(),
@@ -520,7 +520,7 @@ def _fill_ports(config: ServerConfig, own: Member | None) -> None:
         port = config.port or config.tls_port
         if port + PEER_PORT_OFFSET > PORT_MAX:
             raise ConfigError(
-                f"must be set, because the default (port + {PEER_PORT_OFFSET}) exceeds {PORT_MAX}",
+                f"is required because the default (port + {PEER_PORT_OFFSET}) exceeds {PORT_MAX}",
                 key="peer_port",
             )
         object.__setattr__(config, "peer_port", port + PEER_PORT_OFFSET)
@@ -555,7 +555,7 @@ def _fill_announced(config: ServerConfig, own: Member | None) -> None:
     host = config.announce_host
     if own is None and host in _WILDCARDS:
         raise ConfigError(
-            f"must be set, because other machines cannot connect to {host!r}."
+            f"is required because other machines cannot connect to {host!r}."
             " For a voter, use the host listed in members",
             key="announce_host",
         )
@@ -611,7 +611,7 @@ def _check_http(config: ServerConfig) -> None:
 
 
 def _check_sentinel(config: ServerConfig) -> None:
-    reason = "must be set, because Sentinel directs clients to this port"
+    reason = "is required because Sentinel directs clients to this port"
     if config.sentinel_port and not (config.standalone_port or config.tls_standalone_port):
         raise ConfigError(reason, key="standalone_port")
     if config.tls_sentinel_port and not config.tls_standalone_port:
@@ -629,9 +629,9 @@ def _check_shard(config: ServerConfig) -> None:
     except ValueError as refusal:
         raise ConfigError(f"invalid address: {refusal}", key="first_shard") from None
     if config.shard > 1 and not addresses:
-        raise ConfigError(f"must be set, so that shard {config.shard} can register", key="first_shard")
+        raise ConfigError(f"is required to register shard {config.shard}", key="first_shard")
     if addresses and not config.shard:
-        raise ConfigError("must be set together with first_shard", key="shard")
+        raise ConfigError("is required when first_shard is set", key="shard")
 
 
 def _check_script_time(config: ServerConfig) -> None:
@@ -642,7 +642,7 @@ def _check_script_time(config: ServerConfig) -> None:
     """
     if config.script_ms_max > config.work_ms_max:
         raise ConfigError(
-            f"{config.script_ms_max} needs a busy-ms-max of at least {-(-config.script_ms_max * 3 // 2)},"
+            f"{config.script_ms_max} requires busy-ms-max to be at least {-(-config.script_ms_max * 3 // 2)},"
             f" not {config.busy_ms_max}; change both settings together",
             key="script_ms_max",
         )

@@ -113,7 +113,7 @@ def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
     The local fsync and replication to a quorum run in parallel, so their times overlap.
     """
     entry_id = batch.entry_id
-    entry = "without changes" if entry_id is None else f"{entry_id.term}.{entry_id.index}"
+    entry = "without changes" if entry_id is None else f"at index {entry_id.index}, term {entry_id.term}"
     proposed_ns = batch.proposed_ns
     phases = {"queue": took_ns - (now_ns - proposed_ns)}
     if batch.synced_ns:

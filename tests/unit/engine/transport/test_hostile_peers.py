@@ -214,7 +214,7 @@ def test_the_newer_of_two_connections_of_a_peer_and_channel_wins(
         newer.writer.close()
 
     with_raw_peers(with_net, body)
-    assert any("the peer opened a new one" in text for text in caplog.messages)
+    assert any("the peer reconnected" in text for text in caplog.messages)
 
 
 def test_a_connection_without_a_handshake_times_out(

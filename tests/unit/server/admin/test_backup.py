@@ -92,7 +92,7 @@ def test_the_log_has_only_committed_entries() -> None:
 def test_only_the_leader_marks_the_time() -> None:
     cluster = three_nodes()
     cluster.run(500)
-    assert str(ask(cluster[2], "MARK")) == "TRYAGAIN this node cannot append an entry now"
+    assert str(ask(cluster[2], "MARK")) == "TRYAGAIN this node cannot append log entries right now"
     (mark,) = payloads_after(cluster[1], ask(cluster[1], "MARK") - 1)
     assert (mark.time_ms, mark.changes.puts) == (cluster[1].group.now_ms(), {})
 

@@ -108,7 +108,7 @@ def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report(
         ({"disk": "slow"}, 1, "disk slow", "has a much slower disk than the other nodes"),
         ({"disk": "stalled"}, 0, "disk stalled", "has a stalled disk"),
         ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is low on disk space"),
-        ({"is_commit_stalled": True}, 0, "commits stalled", "is waiting on stalled commits"),
+        ({"is_commit_stalled": True}, 0, "commits stalled", "reports stalled commits"),
         ({"applied_index": -1999}, 1, "lagging", "is 2000 entries behind"),
     ],
 )
@@ -189,7 +189,7 @@ def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
     usual = healthy[0].timing["election_timeout_ms"]
     assert summary_of(status) == (HEALTHY, "ok", 1, [])
     assert status.notes == [
-        f"election_timeout_ms differs between nodes, which is safe: {usual} on nodes 1 and 3; 5000 on node 2"
+        f"election_timeout_ms differs between nodes (harmless): {usual} on nodes 1 and 3; 5000 on node 2"
     ]
 
 

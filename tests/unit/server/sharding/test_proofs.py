@@ -158,7 +158,7 @@ def test_a_target_from_before_a_migration_stops() -> None:
     shards.move("t", 1, 2)
     revert(shards, 2, volumes)
     assert stops(shards) == [None, "stale"]
-    assert losses(shards) == [f"shard 2 owns but is missing the keys of 1 slot: {SLOT}"]
+    assert losses(shards) == [f"shard 2 is missing the keys of 1 slot: {SLOT}"]
     assert_repair_gives_slot_to(shards, 2)
 
 

@@ -227,7 +227,7 @@ def test_a_node_fails_health_checks_until_it_first_becomes_available() -> None:
 def test_the_limit_of_scripts_depends_on_busy_ms_max() -> None:
     client = three_nodes()[1].connect_standalone()
     (refusal,) = client.ask("CONFIG SET script-ms-max 80000")
-    assert "80000 needs a busy-ms-max of at least 120000, not 90000" in str(refusal)
+    assert "80000 requires busy-ms-max to be at least 120000, not 90000" in str(refusal)
     assert client.ask("CONFIG SET script-ms-max 80000 busy-ms-max 120000") == [b"OK"]
 
 

@@ -144,13 +144,13 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
 
 
 def test_a_shard_needs_the_nodes_of_the_first_one() -> None:
-    assert "first_shard: must be set, so that shard 2 can register" in refusal({"shard": 2})
+    assert "first_shard: is required to register shard 2" in refusal({"shard": 2})
     assert "first_shard: invalid address:" in refusal({"shard": 2, "first_shard": "nowhere"})
-    assert "shard: must be set together with first_shard" in refusal({"first_shard": "127.0.0.1:7101"})
+    assert "shard: is required when first_shard is set" in refusal({"first_shard": "127.0.0.1:7101"})
 
 
 def test_a_sentinel_port_needs_a_port_to_name_and_a_name_of_one_word() -> None:
-    assert "standalone_port: must be set, because Sentinel" in refusal({"sentinel_port": 7400})
+    assert "standalone_port: is required because Sentinel" in refusal({"sentinel_port": 7400})
     assert "sentinel_port: must differ" in refusal({"sentinel_port": 7400, "standalone_port": 7400})
     assert "sentinel_name: must not contain spaces" in refusal({"sentinel_name": "my master"})
 
@@ -278,7 +278,7 @@ def test_members_conflicts_are_rejected() -> None:
 def test_ports_conflicts_are_rejected() -> None:
     """Each listener of a node needs its own port."""
     assert refusal({"port": 7001, "peer_port": 7001}) == "peer_port: 7001 is already used as the client port"
-    assert "peer_port: must be set" in refusal({"port": 60000})
+    assert "peer_port: is required" in refusal({"port": 60000})
     assert config_from({"port": 60000, "peer_port": 60001}, {}, {}).peer_port == 60001
 
 
@@ -381,7 +381,7 @@ def test_wildcard_is_never_announced() -> None:
     """Clients can't connect to 0.0.0.0."""
     assert ServerConfig(bind="0.0.0.0", protected_mode=False).announce_host == socket.gethostname()
     assert refusal({"bind": "0.0.0.0", "protected_mode": False, "members": ["a.invalid:7001"]}).startswith(
-        "announce_host: must be set, because other machines cannot connect to '0.0.0.0'"
+        "announce_host: is required because other machines cannot connect to '0.0.0.0'"
     )
 
 

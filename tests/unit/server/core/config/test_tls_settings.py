@@ -16,7 +16,7 @@ from tests.unit.server.core.config.tls_values import FILES, TLS_NEEDS, TLS_VALUE
 @pytest.mark.parametrize(("key", "missing"), [(key, each) for key in TLS_NEEDS for each in TLS_NEEDS[key]])
 def test_a_missing_file_is_named(key: str, missing: str) -> None:
     settings: dict[str, Any] = {key: TLS_VALUES[key], **TLS_NEEDS[key], missing: ""}
-    with pytest.raises(ConfigError, match=f"^{missing}: must be set, because"):
+    with pytest.raises(ConfigError, match=f"^{missing}: is required because"):
         ServerConfig(**settings)
 
 

@@ -109,9 +109,9 @@ def test_the_leader_rejects_changes_that_contradict_each_other() -> None:
     second.send("CONFIG SET busy-ms-max 9000")
     cluster.run(50)
     assert first.take() == b"+OK\r\n"
-    assert b"20000 needs a busy-ms-max of at least 30000" in second.take()
+    assert b"20000 requires busy-ms-max to be at least 30000" in second.take()
     first.ask("CONFIG SET script-ms-max 80000 busy-ms-max 120000")
-    assert "needs a busy-ms-max" in str(first.ask("RAFT CONFIG RESET busy-ms-max"))
+    assert "requires busy-ms-max" in str(first.ask("RAFT CONFIG RESET busy-ms-max"))
     assert first.ask("RAFT CONFIG RESET busy-ms-max script-ms-max") == [b"OK"]
 
 

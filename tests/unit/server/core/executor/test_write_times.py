@@ -24,7 +24,7 @@ def ask_slowly(client: Client, ms: int, *requests: str) -> list[Any]:
 
 
 def last_entry(cluster: Cluster) -> str:
-    return f"{cluster[1].core.current_term}.{cluster[1].core.last_index}"
+    return f"at index {cluster[1].core.last_index}, term {cluster[1].core.current_term}"
 
 
 @pytest.mark.parametrize(
