@@ -48,7 +48,7 @@ def is_url(text: str) -> bool:
 
 
 def split_list(text: str) -> list[str]:
-    """Split a comma- or space-separated list of addresses and URLs. Blank input gives one invalid item."""
+    """Split a comma- or space-separated list of addresses and URLs. The result is never an empty list."""
     return _ITEM.findall(text) or [text]
 
 

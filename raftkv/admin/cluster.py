@@ -1,8 +1,8 @@
 """The client that all tools use to discover and query the nodes of a cluster or shard.
 
 All requests share one retry policy: after a temporary failure, try the next known node until the deadline.
-The client gives up early only if waiting is unlikely to help, which is when all nodes have failed and either
-none has ever responded (probably a wrong address) or one rejected the password.
+The client gives up early only if all nodes have failed and waiting is unlikely to help: either no node has
+ever responded (probably a wrong address), or a node rejected the password.
 """
 
 from __future__ import annotations
@@ -86,7 +86,10 @@ class MemberRow:
         return self.role in ("leader", "voter")
 
     def is_at(self, host: str, port: int, peer_port: int) -> bool:
-        """True if the member has this host and one of these ports. With TLS, `self.port` is its TLS port."""
+        """True if the member is at `host` and has either this client port or this peer port.
+
+        With TLS, `self.port` is the member's TLS port.
+        """
         return self.host.lower() == host.lower() and (self.port == port or self.peer_port == peer_port)
 
     def as_json(self) -> dict[str, object]:
@@ -384,7 +387,7 @@ class ClusterClient:
     # -- the deadline ------------------------------------------------------------------------
 
     async def pause(self, reason: str, *, seconds: float = POLL_SECONDS) -> None:
-        """Sleep before the next attempt. After the deadline, raise an AdminError with `reason` instead."""
+        """Sleep before the next attempt, or raise AdminError with `reason` if the deadline has passed."""
         if self._seconds_left() <= POLL_SECONDS:
             raise AdminError(f"timed out after {self.timeout_seconds:g} s: {reason}")
         await asyncio.sleep(seconds)

@@ -23,9 +23,9 @@ _LOGIN_SECONDS_MAX: Final = 30
 
 
 async def drain(cluster: ClusterClient) -> str:
-    """Wait until the client's only node is safe to stop, and return the reason why it is safe.
+    """Drain the node that `cluster` is connected to. Once it is safe to stop, return a message saying why.
 
-    Raises NodeUnavailable, and AdminError after the timeout.
+    Raises NodeUnavailable, or AdminError on timeout.
     """
     (node,) = cluster.nodes
     began_s = time.monotonic()

@@ -154,7 +154,7 @@ class _Run:
 
     @property
     def _changed_ms(self) -> int:
-        """The time of the latest write on any shard, which every archived log must pass. -1 if unsharded."""
+        """The time of the latest write on any shard, or -1 if unsharded. Each shard must archive past it."""
         return max(each.changed_ms for each in self._archivers.values()) if self._needs_common_time else -1
 
     # -- discovery and health reports ---------------------------------------------------------

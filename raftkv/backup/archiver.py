@@ -133,7 +133,7 @@ class Archiver:
         self._copying = asyncio.Lock()
         #: The node that took the last snapshot. Only its files can be deduplicated against the archive.
         self._source_id = NOBODY
-        #: The log time of the latest snapshot, or of a later archived entry that modifies data.
+        #: The cluster time of the latest snapshot, or of a later archived entry that modifies data.
         self.changed_ms = 0
         #: Why the latest entries can't be restored until the next snapshot. Empty if no fault is known.
         self.fault = ""
@@ -149,7 +149,7 @@ class Archiver:
 
     @property
     def end_ms(self) -> int:
-        """The log time of the last archived entry, or -1 if there is none."""
+        """The cluster time of the last archived entry, or -1 if there is none."""
         return -1 if self._chain is None else self._chain.end.time_ms
 
     def has_passed(self, time_ms: int) -> bool:
@@ -169,7 +169,7 @@ class Archiver:
         self.members = list(dict.fromkeys([*self.members, *members]))
 
     def resume(self) -> None:
-        """Resume at the end of the archive's latest timeline, if any. Blocks. Raises ArchiveError."""
+        """Load the end of the archive's latest timeline as the resume point. Blocks. Raises ArchiveError."""
         if (timeline := latest_timeline(self.cluster_archive.timelines())) is None:
             return
         try:
@@ -242,7 +242,7 @@ class Archiver:
         await call_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
     async def copy_log(self, *, beyond_ms: int = -1) -> None:
-        """Archive all applied entries. If none is later than `beyond_ms`, have the leader append one."""
+        """Archive all applied entries. If needed to get past time `beyond_ms`, have the leader append one."""
         async with self._copying:
             if (chain := self._chain) is None:
                 return
@@ -281,7 +281,7 @@ class Archiver:
         self._give_up(chain, reasons[leader], is_certain=len(reasons) >= len(states[leader].members))
 
     def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
-        """End a timeline that the leader cannot continue, or raise AdminError to wait for another node.
+        """End the timeline because the leader's log does not continue it, or raise AdminError to retry.
 
         A leader with a full disk discards its log, but a lagging or unresponsive follower may still have
         the entries. `is_certain` is True if there is no such follower.
@@ -363,7 +363,7 @@ class Archiver:
             corrupt_ids = [] if leader is None else states[leader].corrupt_ids
 
             def rank(node: Address) -> tuple[bool, ...]:
-                """Sort key: --node of a one-time backup first, then the previous source, then followers."""
+                """Rank snapshot sources: a one-time backup's --node, then the last source, then followers."""
                 if not job.is_following and node in job.seeds:
                     return ()
                 return states[node].node_id != self._source_id, node == leader

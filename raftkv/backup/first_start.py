@@ -118,7 +118,7 @@ class _FirstStart:
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
-    """Raise AdminError if the selected cluster `info` has a successor that `request` does not supersede.
+    """Raise AdminError if the cluster in `info` was already replaced, unless `request` allows for that.
 
     Such a request may be left over from an earlier restore. Running it again would discard every write made
     since that restore.

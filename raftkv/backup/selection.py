@@ -33,7 +33,7 @@ def choose_restore_point(
 
 
 def is_new_shard(archive: Archive, shard: int) -> bool:
-    """True if the archive has backups, but none belongs to or refers to `shard`. Raises ArchiveError."""
+    """True if the archive has backups, but no record of `shard`. Raises ArchiveError."""
     known = {number for each in archive.clusters() for number in (each.info.shard, *each.info.shards)}
     return shard > FIRST_SHARD and bool(known) and shard not in known
 

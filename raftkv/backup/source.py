@@ -68,7 +68,10 @@ async def call_nodes(
 
 
 async def fetch_states(client: ClusterClient, nodes: Iterable[Address], *cluster_id: str) -> States:
-    """Return the state of each reachable node, optionally only in `cluster_id`. Raises AdminError if none."""
+    """Return the backup state of each reachable node. Raises AdminError if no node responds.
+
+    With `cluster_id`, nodes of other clusters are omitted.
+    """
     return await call_nodes(client, nodes, "STATE", *cluster_id, reply_type=SourceState)
 
 
@@ -98,7 +101,10 @@ async def read_entries(
 
 
 class Download:
-    """Downloads one snapshot from a node. After `close`, the node may discard it to serve another backup."""
+    """Downloads a snapshot from one node: call `begin`, `read` the files, then call `end` and `close`.
+
+    Once the connection is closed, the node may delete the snapshot to serve another backup.
+    """
 
     def __init__(self, node: Address, login: Login, bucket: TokenBucket) -> None:
         self._node = node
@@ -132,7 +138,7 @@ class Download:
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
     async def end(self, *outcome: str) -> None:
-        """Delete the snapshot on the node. Unless `outcome` is COMPLETE or DISCARD, it verifies its files."""
+        """Delete the node's snapshot. Unless `outcome` is COMPLETE or DISCARD, the node verifies its data."""
         with contextlib.suppress(NodeUnavailable):  # the node removes it after a timeout
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)
 

@@ -74,12 +74,12 @@ class Comparison(Struct, frozen=True, array_like=True):
 
     @property
     def corrupt(self) -> frozenset[int]:
-        """The nodes that must resync now: they were outvoted in a pass that has verified a majority."""
+        """The ids of the nodes that must resync, because their data differs from a verified majority."""
         return self.mismatched if self.first is None and self.verified else frozenset()
 
     @property
     def range_scale(self) -> int:
-        """The size of the current range, as a multiple of the first one."""
+        """The size of the key range being compared, as a multiple of the size of the first range."""
         return 1 << (self.ranges_count // _DOUBLING_RANGES)
 
 
@@ -93,7 +93,7 @@ class PendingDigest:
 
 
 def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
-    """Decode a DIGEST entry or COMPARISON_ROW. `scan` returns a view of the rows from a key on."""
+    """Decode a DIGEST payload, and prepare to hash its key range. `scan(key)` returns the rows from `key`."""
     try:
         comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
     except DecodeError as error:
@@ -106,7 +106,7 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
 
 
 def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:
-    """Hash about `rows_max` rows, yielding between small steps. Closing the generator releases `rows`.
+    """Hash about `rows_max` rows, yielding after each small batch. Closing the generator releases `rows`.
 
     Return the BLAKE2b digest as 40 hex digits, and the key at which to continue, or None after the last row.
     """

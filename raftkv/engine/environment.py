@@ -70,7 +70,7 @@ class GuardedLoop:
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
-        """Start a thread that calls `sync` on request. `on_synced` gets the ticket, on the event loop."""
+        """Start a thread that calls `sync` on request. `on_synced(ticket)` then runs on the event loop."""
 
         def report(ticket: int) -> None:
             self._loop.call_soon_threadsafe(self.run, on_synced, ticket)
@@ -80,7 +80,7 @@ class GuardedLoop:
         return writer
 
     def start_worker(self, name: str) -> Worker:
-        """Start a thread for blocking work. An exception on it goes to `fail`."""
+        """Start a thread for blocking jobs. Exceptions from the jobs are passed to `fail`."""
         worker = Worker(on_failure=self.fail, call_soon_threadsafe=self.call_soon_threadsafe, name=name)
         self._threads.append(worker)
         return worker

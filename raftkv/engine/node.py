@@ -252,7 +252,7 @@ class Node:
     # A corrupt state is not such an error: `open_state` returns a placeholder, and the node keeps its id.
 
     def _try_to_open(self) -> None:
-        """Open the files, or record the error and schedule a retry. Raises errors that need an operator."""
+        """Open the data files. On a recoverable error, record it and schedule a retry. Raise other errors."""
         try:
             self._open_files()
             self._open_error = ""
@@ -368,7 +368,7 @@ class Node:
             self._try_to_open()
 
     def _maybe_resume(self, is_last_chance: bool) -> bool:
-        """Try to open the files if a retry is due, or before they are set aside. Return True on success."""
+        """Retry opening the data files if a retry is due or `is_last_chance`. Return True on success."""
         if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
             self._try_to_open()
         return not self._open_error
@@ -503,7 +503,7 @@ def _has_final_role(core: RaftCore, node_id: int) -> bool:
 
 
 def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[[int, bytes], None]:
-    """Return a function that wakes an idle node, then passes a peer's frame to `handle`."""
+    """Wrap the peer frame handler `handle` to resume the node's regular ticks before each call."""
 
     def on_frame(sender: int, body: bytes) -> None:
         ticker.on_input()

@@ -249,9 +249,9 @@ class NodeStatus:
     cluster_secret: str = "none"
     #: Number of inbound and outbound peer connections without TLS.
     plain_links_count: int = 0
-    #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
+    #: How far cluster time is ahead of a majority of the wall clocks. 0 if this node is not the leader.
     time_lead_ms: int = 0
-    #: Progress and results of the corruption check.
+    #: Progress and results of the consistency check.
     comparison: Comparison = field(kw_only=True)
 
     @property
@@ -275,7 +275,7 @@ class NodeStatus:
         return [each for each in self.members if each.is_reachable and each.node_id != self.node_id]
 
     def responsive_peers(self, timeout_ms: int) -> list[MemberStatus]:
-        """Return the connected members that sent data within `timeout_ms`. A hung node stays connected."""
+        """Return the connected members that sent data within `timeout_ms`, which excludes hung nodes."""
         others = self.connected_peers
         return [
             each for each in others if each.last_contact_ms is not None and each.last_contact_ms < timeout_ms

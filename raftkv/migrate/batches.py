@@ -1,6 +1,6 @@
-"""Converts an RDB snapshot and a replication stream into batches of import steps.
+"""Converts an RDB snapshot and a replication stream into batches of commands to import.
 
-A step is one command for raftkv, plus the position at which the import resumes after that command.
+Each command is wrapped in a `Step`, with the position at which the import resumes after that command.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def snapshot_steps(
     on_blocker: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
-    """Yield the steps that import an RDB snapshot, resuming after `last`. Raises CorruptFile.
+    """Yield the commands that import an RDB snapshot, resuming after `last`. Raises CorruptFile.
 
     An unsupported key is reported to `on_blocker`, and is skipped unless the callback raises.
     """
@@ -103,10 +103,10 @@ def snapshot_steps(
 
 
 class StreamParser:
-    """Incrementally parses a Redis replication stream into import steps."""
+    """Incrementally parses a Redis replication stream into commands and their resume positions."""
 
     def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
-        """Resume parsing after step `last`. `is_alone` is False if the source is a Redis Cluster master."""
+        """Resume parsing after `last`. `is_alone` is False if the source is a Redis Cluster master."""
         self._parser = hiredis.Reader()
         self._offset = last.offset
         self._db = last.db
@@ -121,7 +121,7 @@ class StreamParser:
         self._held_bytes = 0
 
     def feed(self, data: bytes) -> list[Step]:
-        """Parse more of the stream, and return the completed steps. Raises AdminError, MustStartOver."""
+        """Parse more of the stream, and return the complete commands. Raises AdminError, MustStartOver."""
         self._parser.feed(data)
         steps: list[Step] = []
         try:

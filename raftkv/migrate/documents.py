@@ -76,7 +76,7 @@ class JsonRewriter:
         self.copied_offset = copied_offset
 
     async def rewrite(self, batch: list[Step]) -> list[Step] | None:
-        """Return the steps to apply in one write instead of `batch`. None if the batch must be split first.
+        """Return `batch` with document copies in place of its JSON commands. None if it must be split first.
 
         Raises AdminError, MustStartOver.
         """
@@ -162,7 +162,7 @@ class JsonRewriter:
     def _copies(
         self, last: Step, payloads: dict[_Key, bytes | None], expiries: dict[_Key, int]
     ) -> list[Step]:
-        """Return steps at `last`'s position that store the documents and expiry times. Raises AdminError."""
+        """Return commands that store the documents and expiries, at position `last`. Raises AdminError."""
         steps: list[Step] = []
         for (db, key), expires_ms in expiries.items():
             command = [b"DEL", key]

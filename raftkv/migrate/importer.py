@@ -6,7 +6,7 @@
 
 An import has one *part* per source master, or a single part for a file. Each shard stores its position in
 each part atomically with the data, so the importer can be killed at any time. The next run resumes at the
-earliest position and skips the steps that a shard has already applied.
+earliest position and skips the commands that a shard has already applied.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ async def _next_of(items: Iterator[_Item]) -> _Item | None:
 
 
 def _part_of(master: Source) -> str:
-    """Derive a master's import part name from its slots, so that the name is stable across failovers."""
+    """Return the name under which a master's progress is stored. It is slot-based, to survive failovers."""
     if not master.slots:
         return _WHOLE
     return f"slots-{master.slots[0].start}-{crc32(repr(master.slots).encode()):08x}"
@@ -210,7 +210,7 @@ def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
 
 
 def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
-    """Report an unsupported key as skipped, or raise AdminError without --skip-unsupported."""
+    """Report an unsupported key as skipped if --skip-unsupported is set. Otherwise raise AdminError."""
     if not options.skips_unsupported:
         advice = "" if options.follows else ", and --skip-unsupported skips them"
         raise AdminError(f"{text}. `raftkv import check` lists such keys{advice}")
@@ -392,7 +392,7 @@ class _PartImporter:
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
     async def _apply(self, batch: list[Step], origin: RdbReader | JsonRewriter) -> None:
-        """Apply a batch of snapshot or replication steps to the cluster, bisecting it if it is rejected."""
+        """Apply a batch of imported commands to the cluster, bisecting the batch if it is rejected."""
         last = batch[-1]
         is_stream = isinstance(origin, JsonRewriter)
         steps = await origin.rewrite(batch) if isinstance(origin, JsonRewriter) else batch
@@ -428,7 +428,7 @@ class _PartImporter:
     async def _apply_shares(
         self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
     ) -> None:
-        """Apply each shard's steps concurrently up to position `after`, skipping steps already applied."""
+        """Apply each shard's commands concurrently up to position `after`, skipping any already applied."""
 
         async def apply(number: int, steps: list[Step]) -> None:
             if (before := self._positions[number]) is not None:

@@ -115,7 +115,7 @@ class _Chunk:
 
 
 def _chunks_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Chunk]:
-    """Yield the chunks that rebuild a key under a new temporary name, omitting the last if unsupported."""
+    """Yield the chunks that rebuild a key under a temporary name. An unsupported key gets no final chunk."""
     prefix = b"%b{%b}:%b:" % (TEMPORARY_PREFIX, tag_of(slot_of(key)), secrets.token_hex(8).encode())
     chunk = _Chunk(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
     chunks_count = 0

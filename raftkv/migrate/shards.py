@@ -88,7 +88,7 @@ class Router:
         self._owners = slot_owners(slots)
 
     def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
-        """Split a batch by shard. A step that is split keeps its position on each. Raises Unroutable."""
+        """Split a batch by shard. The parts of a split command share its position. Raises Unroutable."""
         if self._numbers == [NO_SHARD]:
             return {NO_SHARD: batch}
         shares: dict[int, list[Step]] = {number: [] for number in self._numbers}

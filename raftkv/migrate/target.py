@@ -49,7 +49,7 @@ class ImportPosition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def place(self) -> tuple[bool, int, int]:
-        """A key for ordering positions, which increases with each import step."""
+        """A sort key for import positions, which increases with each imported command."""
         return not self.snapshot, self.offset, self.done_count
 
 
@@ -103,7 +103,7 @@ class ImportEnded(AdminError):
 
 
 class PositionMoved(Exception):
-    """Another process advanced the import position, possibly with its last batch before it was killed."""
+    """Another importer advanced the import position, possibly just before it was killed."""
 
 
 class TargetCluster:

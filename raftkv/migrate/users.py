@@ -15,7 +15,7 @@ from raftkv.server.server import build_table
 
 
 async def user_commands(source: Source, own_user: str, warn: Callable[[str], None]) -> list[Command]:
-    """Return an ACL SETUSER command for each source user that can be copied, and `warn` what is skipped.
+    """Return an ACL SETUSER command for each source user that can be copied. Report omissions to `warn`.
 
     `default` and `own_user` are skipped, since changing them could lock out the import or expose the cluster.
     """

@@ -54,7 +54,7 @@ def heartbeat_interval_ns(state: RaftState) -> int:
 
 
 def tick_due_ns(state: RaftState) -> int:
-    """Return when the next tick is needed, or 0 if the node must tick at the regular interval.
+    """Return the deadline for the next tick, or 0 if the node must tick at the regular interval.
 
     An idle leader skips every other heartbeat if the election timeout allows it, because heartbeats are the
     main cost of an idle group. Any earlier tick sends the skipped heartbeat. None are skipped while a

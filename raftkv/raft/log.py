@@ -121,7 +121,7 @@ class RaftLog:
         return self._reader.term_at(index)
 
     def has_entry(self, *, index: int, term: int) -> bool:
-        """True if the log has an entry with this index and term (Raft §5.3, the consistency check)."""
+        """True if the log has an entry with this index and term (Raft §5.3, log matching)."""
         return index <= self.last_index and self.term_at(index) == term
 
     def is_up_to_date(self, *, last_log_index: int, last_log_term: int) -> bool:
@@ -210,7 +210,7 @@ class RaftLog:
         self._check_cursors()
 
     def take_unaccepted(self) -> list[Entry]:
-        """Return the entries to write next, and mark them as accepted."""
+        """Return the entries that must be written to disk next, and mark them as handed to the driver."""
         if self.accepted_index == self.last_index:
             return []
         entries = self._cache[self.accepted_index + 1 - self._cache_first :]

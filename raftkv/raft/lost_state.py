@@ -8,7 +8,7 @@ three symptoms, each of which proves a loss:
 * The leader committed an entry that conflicts with one committed here, which means that a majority lost the
   original. This node may have the only copy, so it raises `HistoryDiverged` and changes nothing.
 * The leader has a different entry with the same index and term, which means that a node lost its vote and
-  the term had two leaders. The consistency check of Raft §5.3 would consider the two logs equal. This node
+  the term had two leaders. The log matching check of Raft §5.3 would consider the two logs equal. This node
   raises `HistoryDiverged` here too.
 
 Not every loss is detectable. A new leader has no record of earlier acknowledgements, so it cannot distinguish

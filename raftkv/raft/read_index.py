@@ -43,7 +43,7 @@ from raftkv.raft.types import (
 
 
 def begin_round(state: RaftState) -> None:
-    """Start a contact round. All messages from now on carry it."""
+    """Start a new round of leadership confirmation. Later heartbeats and AppendEntries carry its number."""
     leader = state.leading()
     leader.round += 1
     leader.is_round_carried = False

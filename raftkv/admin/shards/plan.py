@@ -23,7 +23,7 @@ class PlannedMove:
 
 
 def plan_rebalance(owned: Mapping[int, SlotRanges], weights: Mapping[int, float]) -> list[PlannedMove]:
-    """Plan the fewest slot moves that give each shard its weighted share. Some weight must be positive."""
+    """Plan the fewest slot moves that give each shard its weighted share. Requires a positive weight."""
     return _moves_to(owned, _filled(dict.fromkeys(owned, 0), owned, weights))
 
 
@@ -38,7 +38,7 @@ def plan_drain(
 def _filled(
     counts: dict[int, int], owned: Mapping[int, SlotRanges], weights: Mapping[int, float]
 ) -> dict[int, int]:
-    """Increase the per-shard slot `counts` by weight until they cover all slots. Ties avoid moving a slot."""
+    """Add the unassigned slots to the per-shard `counts`, by weight. Ties are broken to minimize moves."""
     present = {number: count_slots(slots) for number, slots in owned.items()}
 
     def rank(number: int) -> tuple[float, bool, int]:

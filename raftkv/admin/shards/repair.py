@@ -170,7 +170,7 @@ class Repair:
         raise next(filter(_is_rejection, failures), failures[0])
 
     async def run(self, surveys: list[Survey], *, accepts_loss: bool) -> list[Effect]:
-        """Repair the surveyed shards, and return the effect on each repaired shard.
+        """Repair the shards based on their reported states, and return the effect on each repaired shard.
 
         Raises AdminError on failure, or if data would be lost and `accepts_loss` is False.
         """
@@ -221,7 +221,7 @@ def _is_rejection(failure: AdminError) -> bool:
 
 
 def _next_to_survey(surveys: list[Survey]) -> ListedShard | None:
-    """Return the next shard to survey, with its addresses. None if no other shard is safe to contact.
+    """Return the next shard to query, with its addresses. None if no other shard is safe to contact.
 
     A shard restored to new addresses may belong to a cloned cluster. Its shard list then points to the
     original cluster, which must not be touched. A restored list is therefore trusted only if it has a current

@@ -49,7 +49,7 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
 
 
 async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
-    """Return the moves that balance all shards, or only empty the shard `drained`. Raises AdminError.
+    """Plan the slot moves that balance all shards or, if given, empty shard `drained`. Raises AdminError.
 
     `given` maps shard numbers to weights. The default weight is 1.
     """

@@ -204,7 +204,7 @@ class ClusterArchive:
         }
 
     def content_of(self, segment: Segment) -> Content:
-        """Fetch a segment and check it against its name. The entries are not decrypted."""
+        """Fetch a log segment, and verify that it matches its object name. The entries stay encrypted."""
         # Compression overhead and `steps` can make the object larger than its entries.
         content = self._decode(segment.name, Content, min(2 * segment.size_bytes, SEGMENT_BYTES_MAX))
         has_all_steps = 0 < len(content.steps) == content.last.index - content.previous.index
@@ -226,7 +226,7 @@ class ClusterArchive:
             raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is corrupt: digest mismatch")
 
     def entries(self, timeline: Timeline, after: Position, last: Position) -> Iterator[Entry]:
-        """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
+        """Yield the archived entries from just past `after` up to `last`, verifying their continuity."""
         segments = takewhile(lambda each: each.first_index <= last.index, timeline.chain(after.index))
         with closing(self._prefetch(segments)) as fetched:
             while after.index < last.index:

@@ -66,7 +66,7 @@ class Lock:
         self._discard(self._names)
 
     def renew(self) -> None:
-        """Extend the lock if renewal is due. Call before each step. Raises ArchiveBusy if it has expired."""
+        """Extend the lock if renewal is due. Call it regularly. Raises ArchiveBusy if the lock expired."""
         age_ms = self._now_ms() - self._written_ms
         if age_ms >= LOCK_MS:
             raise ArchiveBusy(f"{self._store.url}: {self._kind} stalled and its lock expired; try again")

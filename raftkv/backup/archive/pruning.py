@@ -34,7 +34,7 @@ class Pruned:
 
 
 def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
-    """Delete objects that no restore point within the last `retention_ms` needs. Raises ArchiveError.
+    """Delete the objects that are only needed to restore to before the retention period. Raises ArchiveError.
 
     Age is measured from the latest restorable entry, or from `now_ms` if that is earlier, so that neither a
     backup outage nor a single wrong clock makes backups expire early.
@@ -83,9 +83,9 @@ def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
 
 
 def _old_snapshots(timeline: Timeline, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
-    """Return the snapshots up to `cutoff_ms`, which are the candidates for the timeline's base.
+    """Return the snapshots taken by `cutoff_ms`, from which pruning picks the oldest one to retain.
 
-    A snapshot that follows a recent one is excluded, because its timestamp only makes it look old.
+    A snapshot that comes after a recent snapshot in the log is excluded, because its timestamp is misleading.
     """
     past = (each for each in timeline.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))

@@ -36,7 +36,7 @@ class Content(Struct):
     data: bytes = b""
 
     def positions(self) -> list[Position]:
-        """Return `previous` and the position of each entry. Only the two ends have checksums."""
+        """Return `previous`, then the position of each entry. Only the first and last have checksums."""
         found = [self.previous]
         for terms, elapsed_ms in self.steps[:-1]:
             before = found[-1]

@@ -50,7 +50,7 @@ def format_time(time_ms: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The index of an entry, and the log time after that entry. The time is 0 before the first write."""
+    """A log index and the cluster time at that entry. The time is 0 before the first write."""
 
     index: int
     time_ms: int
@@ -65,7 +65,7 @@ class Position:
 
     index: int
     term: int
-    #: The log time after the entry.
+    #: The cluster time after the entry.
     time_ms: int
     #: From `checksum_of`. None if unknown: only the two ends of a segment have a stored checksum.
     checksum: int | None = field(default=None, compare=False)
@@ -99,7 +99,7 @@ def checksum_of(entry: Entry) -> int:
 
 @dataclass(frozen=True, slots=True)
 class RestoreTarget:
-    """The point to restore to, as an entry index or a log time. If neither is set, the latest state."""
+    """The point to restore to, as an entry index or a cluster time. If neither is set, the latest state."""
 
     index: int | None = None
     time_ms: int | None = None
@@ -303,7 +303,8 @@ def reverts_before(position: Position, latest: Timeline | None, *, is_current: b
     """Return the volume rollback count for a new timeline that starts with a snapshot at `position`.
 
     `latest` must have been listed before the snapshot was taken. `is_current` means that the snapshot has all
-    entries committed by then. Otherwise only its timestamp distinguishes a rollback from a stale node.
+    entries that were committed at the time of that listing. Otherwise the snapshot may come from a stale
+    node, and only its timestamp can reveal a rollback.
     """
     if latest is None:
         return 0

@@ -70,7 +70,7 @@ class Members(Kind):
         )
 
     def is_valid(self, value: object) -> bool:
-        """True for a sequence other than a string. `check` examines its items."""
+        """True if `value` is a sequence other than a string. The items are validated by `check`."""
         return isinstance(value, Sequence) and not isinstance(value, str)
 
     def check(self, raw: object) -> tuple[Member, ...]:
@@ -153,7 +153,7 @@ def name_nodes(node_ids: Iterable[int]) -> str:
 def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, int]:
     """Parse HOST:PORT[@PEER_PORT]. Return the host and both ports. Raises ValueError.
 
-    PEER_PORT defaults to PORT + 10000. Its range is not checked if the address is only `for_clients`.
+    PEER_PORT defaults to PORT + 10000. With `for_clients`, the peer port is not range-checked.
     """
     found = _ADDRESS.fullmatch(text)
     if found is None or not _PORT.is_valid(int(found[2])):

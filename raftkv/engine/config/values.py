@@ -47,7 +47,7 @@ class Kind:
     """The type of a setting. Each subclass defines which values are valid."""
 
     def __init__(self, allowed: str) -> None:
-        """`allowed` describes the valid values, to follow the words "must be"."""
+        """`allowed` describes the valid values. It completes the error message "must be ..."."""
         self.allowed = allowed
 
     def is_valid(self, value: object) -> bool:
@@ -234,7 +234,7 @@ def levels_in(text: str) -> dict[str, str]:
 
 
 class Password(Kind):
-    """Any text, which may be empty or have several lines."""
+    """The type of a password setting: any string, including an empty or multiline one."""
 
     def __init__(self) -> None:
         super().__init__("valid UTF-8")

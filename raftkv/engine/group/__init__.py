@@ -6,6 +6,6 @@ stores their rows, and only then acknowledges the writes. `reads` holds reads ba
 enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.
 
 Supporting modules: `pending` has the queues, `batching` decides when to propose an entry, `time_slices` keeps
-long pipelines from starving other clients, `log_clock` tracks the log time, `flushes` makes the state
+long pipelines from starving other clients, `log_clock` tracks cluster time, `flushes` makes the state
 durable, `compaction` shrinks it, `retention` trims the log, and `transitions` logs role changes.
 """

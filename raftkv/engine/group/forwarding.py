@@ -98,7 +98,7 @@ class ForwardOutbox:
         return {client_id for waiting in self._open.values() for client_id in waiting.batch.client_ids()}
 
     def may_forward(self, term: int) -> bool:
-        """True if another batch may be forwarded to the leader of `term`."""
+        """True if a batch may be forwarded in `term`, because none from an earlier term is in flight."""
         return not self._open or self._term == term
 
     def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
@@ -190,7 +190,7 @@ class ForwardOutbox:
         return results
 
     def _drop_clients(self, client_ids: Set[int]) -> list[BatchResult]:
-        """Remove these clients' commands, which the leader dropped, and return results that reject them."""
+        """Remove the commands of disconnected clients, and return results that mark them as rejected."""
         results = []
         for waiting in list(self._open.values()):
             dropped = waiting.batch.take_clients(client_ids)

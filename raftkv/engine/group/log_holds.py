@@ -30,7 +30,7 @@ class LogHolds:
         self._holds: dict[bytes, tuple[int, int]] = {}
         #: The last entry that was reported as archived. 0 if no agent is reporting.
         self.archived_index = 0
-        #: The log time of the latest restore point.
+        #: The cluster time of the latest restore point.
         self._complete_ms = 0
         self._reported_ns = 0
         #: The backup failure reported by an agent, or None.
@@ -56,13 +56,13 @@ class LogHolds:
         return min(held, default=None)
 
     def on_archived(self, index: int, time_ms: int, *, now_ms: int) -> None:
-        """Record that an archive ends with the entry `index`. `time_ms` and `now_ms` are log times."""
-        self._complete_ms = min(max(self._complete_ms, time_ms), now_ms)  # the log time may have been reset
+        """Record that an archive ends at entry `index`. `time_ms` and `now_ms` are in cluster time."""
+        self._complete_ms = min(max(self._complete_ms, time_ms), now_ms)  # cluster time may have been reset
         self.archived_index = index
         self._reported_ns = self._clock.now_ns()
 
     def on_health(self, name: bytes, failure: str | None) -> None:
-        """Record or clear an agent's failure. Another agent can clear it only once it has gone stale."""
+        """Record or clear a backup agent's failure. One agent can clear another's only if it is stale."""
         now_ns = self._clock.now_ns()
         if failure or name == self._failed_name or now_ns - self._failed_ns > SILENCE_SECONDS * _SECOND_NS:
             self.failure = failure
@@ -70,7 +70,7 @@ class LogHolds:
             self._failed_ns = now_ns
 
     def on_second(self) -> None:
-        """Expire old reports. A failure is kept for longer than a crash-looping agent takes to restart."""
+        """Expire old backup agent reports. Failures are kept long enough to stay visible in a crash loop."""
         now_ns = self._clock.now_ns()
         if now_ns - self._reported_ns > REPORT_SECONDS * _SECOND_NS:
             self.archived_index = 0

@@ -354,7 +354,7 @@ class Proposer:
         return entry_id
 
     def _maybe_answer_as_reads(self, own: list[tuple[PendingBatch, Answer]], changes: Changes) -> bool:
-        """Discard the new entry, reply immediately and return True, if its commands amount to lease reads.
+        """Skip logging if the new entry's commands were effectively reads: reply now and return True.
 
         They must have changed nothing, and have seen only committed data, so the whole log must be applied.
         The lease is checked after they have run, however long that took.
@@ -381,7 +381,7 @@ class Proposer:
     def _run_batch(self, batch: PendingBatch, time_slice: TimeSlice | None) -> Answer:
         """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
 
-        With a time slice, run them in small steps, and also stop when the slice ends.
+        With `time_slice`, run a few commands at a time, and also stop once that time limit is reached.
         """
         machine = self._machine
         answer = Answer(batch.origin)
@@ -406,7 +406,7 @@ class Proposer:
                     return answer
         return answer
 
-    # -- expired data and the log time ------------------------------------------------------
+    # -- expired data and cluster time ------------------------------------------------------
 
     def request_expiry(self) -> None:
         """Schedule an iteration, which removes expired data if this node is the leader."""
@@ -431,17 +431,17 @@ class Proposer:
         )
 
     def maybe_log_time(self) -> EntryId | None:
-        """As the leader, propose an entry that only carries the log time. Return its id. None if rejected."""
+        """As the leader, propose an entry with only a timestamp. Return its id, or None if it is rejected."""
         if self._is_stalled() or not self.may_make_entry():
             return None
         self._wake()
         return self.make_entry()
 
     def maybe_reset_clock(self) -> EntryId | None:
-        """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
+        """As the leader, propose an entry that rewinds cluster time to match a majority of the wall clocks.
 
-        Return None if this is not safe yet. A key that a client has seen expire would reappear if it were
-        still stored, so all entries must be applied, and no stored key may have expired as of the last entry.
+        Return the entry's id, or None if rewinding is not safe yet. Rewinding would revive expired keys that
+        are still stored, so all entries must be applied and all expired keys deleted first.
         """
         core = self._core
         machine = self._machine

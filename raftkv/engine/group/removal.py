@@ -52,7 +52,7 @@ class RemovalBudget:
             self._owed_count += rows_count
 
     def on_removed(self, cleanup_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
-        """Record an entry that removed up to `cleanup_count` items. `has_more` if expired data remains."""
+        """Update the budget after an expiry entry. `has_more` is True if expired data remains."""
         if has_more:
             fitting_count = cleanup_count * _SLICE_NS // max(took_ns, 1)
             self._slice_count = max(_SLICE_COUNT_MIN, min(fitting_count, _SLICE_COUNT_MAX))

@@ -51,7 +51,7 @@ _SEGMENTS_COUNT: Final = 128
 
 
 class LogRetention:
-    """Drops the entries of one node's log that no reader needs, or that exceed the limits."""
+    """Compacts one node's Raft log, retaining the entries that followers and backups need, up to a limit."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class LogRetention:
             self._reclaim()  # also retries what failed earlier for lack of space
 
     def drop_all(self, keep_count: int = 0) -> int:
-        """Drop all entries but the last `keep_count`, and those that a backup or a snapshot transfer needs.
+        """Compact the log, keeping the last `keep_count` entries and any that a backup or snapshot needs.
 
         Return the first index that is left. Raises StorageFailure.
         """
@@ -216,16 +216,16 @@ class Segments:
         return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
 
     def keeping_at_least(self, size_bytes: int) -> int:
-        """Return the last index to drop to retain at least `size_bytes` before the last flush."""
+        """Return the index to compact up to, leaving at least `size_bytes` of flushed entries."""
         offset = self._ends[-1].offset - size_bytes
         return max((end.last_index for end in self._ends if end.offset <= offset), default=0)
 
     def keeping_at_most(self, size_bytes: int) -> int:
-        """Return the last index to drop to retain at most `size_bytes`, including unflushed entries."""
+        """Return the index to compact up to, leaving at most `size_bytes`, including unflushed entries."""
         return self._index_from(self._log.appended_bytes - size_bytes)
 
     def dropping_at_least(self, size_bytes: int) -> int:
-        """Return the last index to drop to free at least `size_bytes`, or the whole log if it is smaller."""
+        """Return the index to compact up to, freeing at least `size_bytes`, or the whole log if smaller."""
         return self._index_from(self._first_end().offset + size_bytes)
 
     def _index_from(self, offset: int) -> int:

@@ -75,13 +75,13 @@ class Ticker:
         self._listeners.append(listener)
 
     def on_input(self) -> None:
-        """Wake an idle node with a tick, and keep it ticking. Call this before handling a request."""
+        """Resume regular ticks, ticking immediately if they were paused. Call before handling a request."""
         self._has_input = True
         if self.is_idle:
             self.tick()
 
     def tick_by(self, due_ns: int) -> None:
-        """Make an idle node tick by `due_ns`. This only sets a timer, so it is safe to call from anywhere."""
+        """Ensure that the next tick runs by `due_ns`. Only sets a timer, so it is safe in any callback."""
         if self.is_idle and due_ns + _ROUNDING_NS < self._due_ns:
             now_ns = self._clock.now_ns()
             self._due_ns = max(due_ns, now_ns)

@@ -99,7 +99,7 @@ class Writes:
 
     @property
     def is_empty(self) -> bool:
-        """True if no write is queued, proposed or forwarded. Parked writes do not count."""
+        """True if no write is queued, proposed or forwarded, ignoring those of unresponsive followers."""
         return not (self.queue.has_any or len(self._pending) or self._outbox.size_bytes)
 
     # -- queue ------------------------------------------------------------------------------
@@ -147,7 +147,7 @@ class Writes:
             batch.reject()
 
     def advance(self) -> None:
-        """Propose or forward the queued commands that need not wait any longer."""
+        """Propose the queued commands that are ready or, on a follower, forward them to the leader."""
         queue = self.queue
         if self._proposer.recovered_term != self._applied_term:
             self._recover_lost()
@@ -271,7 +271,7 @@ class Writes:
     def _shortening_ns(self) -> int | None:
         """Return how much to shorten the deadlines of queued writes, or None if the writes can proceed.
 
-        Writes that cannot be proposed or forwarded wait only for `leader_wait_ms`, restarting per leader.
+        Blocked writes wait only for `leader_wait_ms`, and that wait restarts after each leader change.
         """
         core = self._core
         config = self._settings.config

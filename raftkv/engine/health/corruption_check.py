@@ -1,4 +1,4 @@
-"""Compares the data of all replicas in the background, range by range, and resyncs corrupt replicas.
+"""The consistency check: compares all replicas in the background, range by range, and resyncs corrupt ones.
 
     leader                                       every node
       proposes a DIGEST entry, with the     ->   stores it in a row, takes a view of its rows at that entry,
@@ -88,7 +88,7 @@ def _without_majority(state: Comparison, results: Mapping[int, object]) -> Compa
 
 
 class CorruptionCheck:
-    """Computes digests of this node's data and, on the leader, compares them across all replicas."""
+    """Runs the consistency check: hashes local data and, on the leader, compares all replicas' digests."""
 
     def __init__(
         self,
@@ -132,7 +132,7 @@ class CorruptionCheck:
 
     @property
     def tick_due_ns(self) -> int:
-        """When the next digest step is due. An urgent pass keeps the node from going idle."""
+        """The deadline for hashing the next batch of rows. An urgent check requests regular ticks."""
         if self.comparison.is_urgent:
             return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
@@ -178,7 +178,7 @@ class CorruptionCheck:
         return Comparison(self._cluster_id)
 
     def _is_suspect(self, state: Comparison) -> bool:
-        """True if this node's digest was outvoted, and it has not installed a snapshot since."""
+        """True if this node's digest differed from the majority's, and it has not resynced since."""
         node_id = self._node_id
         return node_id in state.suspects and state.snapshot_indexes[node_id] == self._snapshot_index
 
@@ -287,7 +287,7 @@ class CorruptionCheck:
         )
 
     def _is_conclusive(self, state: Comparison, agreeing: frozenset[int]) -> bool:
-        """True if `agreeing` includes all voters, or is a majority even without unverified copies."""
+        """True if `agreeing` has all voters, or a majority not counting nodes with an unverified snapshot."""
         core = self._group.core
         return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing
 

@@ -117,7 +117,7 @@ class Leadership:
                 )
 
     def _better_peers(self, fault: Priority) -> list[PeerStatus]:
-        """Return the followers that have reported a higher priority than `fault`."""
+        """Return the followers whose reported health is better than that of a node with `fault`."""
         group = self._group
         peers = group.core.status(group.clock.now_ns()).peers
         better = [peer for peer in peers if peer.is_voter and peer.health and peer.priority > fault]

@@ -131,7 +131,7 @@ class HealthMonitor:
 
     @property
     def tick_due_ns(self) -> int:
-        """When the next tick is due. The node does not go idle during an fsync or while it has a fault."""
+        """The deadline for the next tick. Regular ticks continue during an fsync or a fault."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
         return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns

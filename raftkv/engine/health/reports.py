@@ -26,7 +26,7 @@ class Priority(IntEnum):
     FULL_DISK = 50
     #: Recently stepped down because of stalled commits, or is in a RocksDB write stall.
     NO_PROGRESS = CAMPAIGNS_LATE
-    #: Outvoted in the corruption check.
+    #: Outvoted in the consistency check.
     SUSPECT_DATA = 30
     #: Has no usable state, or won an election with a large apply backlog.
     NOT_APPLYING = REFUSES_TRANSFER

@@ -82,7 +82,7 @@ class Watchdog:
         self._socket.setblocking(False)
 
     def on_tick(self, due_ns: int, term: int, leader_id: int) -> None:
-        """Report that the loop is alive and ticks next at `due_ns`. Also call on a term or leader change."""
+        """Send the watchdog a heartbeat with the next tick's deadline. Also call on term or leader change."""
         _SHARED.pack_into(self._memory, 0, due_ns, term, leader_id, b"")
 
     def on_script(self, name: bytes) -> None:

@@ -58,7 +58,7 @@ def nonce_in(address: bytes) -> bytes:
 
 
 def replaced_ms_in(address: bytes) -> int:
-    """Return when a member automatically replaced another, in Unix ms, from its encoded address, or 0."""
+    """Return the Unix time in ms of the automatic replacement recorded in an encoded address, or 0."""
     stored = _decode(address)
     return 0 if stored is None else stored.replaced_ms
 

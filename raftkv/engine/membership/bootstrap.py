@@ -277,7 +277,7 @@ class Survey:
             ask_now.set()
 
     def _on_hello(self, hello: Hello) -> None:
-        """Record that an existing cluster expects a member at this address. This is not an invitation."""
+        """Record that a member of an existing cluster dialed this node, which rules out a new bootstrap."""
         if hello.dialed == self._own_address:
             self.seen_cluster_id = hello.sender.cluster_id
             self.changed.set()

@@ -140,9 +140,10 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
 
 
 def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
-    """Return an operation that resets cluster time to the majority's clocks, yielding the correction in ms.
+    """Return an operation that rewinds cluster time to match a majority of the wall clocks.
 
-    Writes are paused meanwhile, for at most half of their timeout; see `Proposer.maybe_reset_clock`.
+    Its result is the correction in ms. Writes are paused meanwhile, for at most half of their timeout; see
+    `Proposer.maybe_reset_clock`.
     """
     lead_ms = group.log_clock.lead_ms()
     deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2

@@ -94,7 +94,7 @@ class Moves:
         links.register_handler(MOVED, self.on_moved)
 
     def on_second(self) -> None:
-        """Get missing or changed addresses into the log. Without a leader, poll for membership changes."""
+        """Report or propose unrecorded member addresses. Without a leader, poll for membership changes."""
         group = self._group
         book = self._address_book
         own = self._own
@@ -185,7 +185,7 @@ class Moves:
         return self._move(member, nonce) if self._group.is_leader else ""
 
     def _move(self, member: Member, nonce: bytes) -> str:
-        """On the leader, propose a member's address if it changed. Return an error if it is taken, or ""."""
+        """On the leader, propose a member's new address. Return an error if it is in use, otherwise ""."""
         self._reported[member.node_id] = member
         if self._address_book.recorded(member.node_id) == member:
             return ""

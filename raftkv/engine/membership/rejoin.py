@@ -59,7 +59,7 @@ def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
 def rejoins_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
     """Return the timestamps of the rejoins in the last 24 hours, plus `now_ms` unless the node was removed.
 
-    Raises DataDirRefused if the log has diverged, or with `corruption` if the daily limit is reached.
+    Raises DataDirRefused if the log has diverged, or if the daily limit is reached (citing `corruption`).
     """
     if salvage.diverged:
         raise DataDirRefused(path, salvage.diverged)

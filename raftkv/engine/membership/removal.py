@@ -33,7 +33,7 @@ class RemovalDetector:
             log.error("this node was removed from the cluster (per %s)", source, extra={"event": "removed"})
 
     def on_tick(self) -> None:
-        """If this node was removed, write the REMOVED marker and raise RestartNeeded, or StorageFailure."""
+        """After a removal, write the REMOVED marker and raise RestartNeeded. May raise StorageFailure."""
         if self._group.core.is_removed:
             self.on_removed("its own log")
         if self._restart_ns is not None and self._group.clock.now_ns() >= self._restart_ns:

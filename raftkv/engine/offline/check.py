@@ -202,7 +202,7 @@ class _DirectoryCheck:
             self._report.notes.append("snapshot installation was interrupted and will complete at startup")
 
     def _check_incoming(self) -> None:
-        """Add notes about leftover snapshots. They are verified before use, so they are never findings."""
+        """Add notes about leftover snapshots. They are harmless, because they are verified before use."""
         for received in received_in(self._path):
             manifest = manifest_in(received)
             if manifest is None:

@@ -165,7 +165,7 @@ def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) 
 def check_log(
     path: Path, findings: Findings, on_progress: OnProgress, storage: Storage = "rocksdb"
 ) -> LogSummary | None:
-    """Verify the whole log at `path` and return its summary. If it is corrupt, add findings, return None."""
+    """Verify the whole log at `path`. Return its summary, or None after adding corruption to `findings`."""
     try:
         cut = check_integrity(path, log_options()) if storage == "rocksdb" else None
         with closed_log(path, storage, cut) as log:

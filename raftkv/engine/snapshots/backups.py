@@ -137,8 +137,8 @@ class Backups:
     ) -> Callable[[], bytes | None]:
         """Start reading `length` bytes, at most `READ_BYTES_MAX`, at `offset` in the snapshot file `name`.
 
-        Return a function to poll, which returns None until it has the bytes. Both raise BackupError if the
-        backup has ended. This method also raises it for a range outside of the snapshot.
+        Return a function to poll, which returns None until the bytes are ready. Raises BackupError if the
+        range is invalid or the backup has ended. The polling function also raises it once the backup ends.
         """
         snapshot = self._snapshot
         if snapshot is None or _id_of(snapshot) != backup_id:

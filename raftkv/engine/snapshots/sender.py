@@ -66,7 +66,7 @@ class _Sending:
 
 
 class SnapshotSender:
-    """Sends snapshots to followers under a shared rate limit. The caller creates and removes them."""
+    """Sends snapshots to followers under a shared rate limit. The caller owns the snapshots."""
 
     def __init__(
         self,

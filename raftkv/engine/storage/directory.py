@@ -341,7 +341,7 @@ class DataDir:
         save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
-        """Increase the cluster version in FORMAT to the encoded one in `payload`, to lock out older releases.
+        """Raise the cluster version in FORMAT to the version encoded in `payload`, locking out old releases.
 
         Call this before storing an entry or row with that version. Raises UnknownClusterVersion if this
         release does not support it, and StorageFailure.
@@ -412,7 +412,7 @@ class DataDir:
 def read_salvage(path: Path) -> Salvage:
     """Read whichever metadata files of a data directory are intact. Raises StorageFailure.
 
-    A single unreadable file is treated as corrupt. More than one indicates a failing disk: raises ReadFailed.
+    A single unreadable file is treated as corrupt. Several indicate a failing disk, and raise ReadFailed.
     """
     failures: list[ReadFailed] = []
 

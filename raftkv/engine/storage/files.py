@@ -20,7 +20,7 @@ _Fields = TypeVar("_Fields")
 
 
 def file_exists(path: Path) -> bool:
-    """True if the file exists. Raises like `read_file`; since Python 3.14, `Path.exists` hides all errors."""
+    """True if the file exists. Unlike `Path.exists` in Python 3.14, raises ReadFailed or OSError on error."""
     with suppress(FileNotFoundError, NotADirectoryError), reading(path):
         path.stat()
         return True

@@ -146,7 +146,7 @@ class DiskSpace:
 
     @property
     def is_full(self) -> bool:
-        """True if the disk pressure is FULL, which includes while the state is dropped."""
+        """True if the disk is too full for any write, or the state was dropped to free space."""
         return self.disk_pressure is DiskPressure.FULL
 
     @property

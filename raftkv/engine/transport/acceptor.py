@@ -169,7 +169,7 @@ class Acceptor:
             task.add_done_callback(self._tasks.discard)
 
     def _maybe_make_space(self) -> bool:
-        """Close the busiest host's oldest opening connection, unless it is too new. Return True if closed.
+        """Close the busiest host's oldest pending handshake, unless it is too new. Return True if closed.
 
         Choosing the busiest host keeps a flood from one host from locking out the others.
         """
@@ -182,7 +182,7 @@ class Acceptor:
         return True
 
     def _drop(self, sock: socket.socket) -> None:
-        """Shut down an opening connection. Its task then reads EOF and closes the socket."""
+        """Shut down a connection during its handshake. Its task then reads EOF and closes the socket."""
         del self._opening[sock]
         with contextlib.suppress(OSError):  # the client has already closed it
             sock.shutdown(socket.SHUT_RDWR)

@@ -97,14 +97,14 @@ class DuplicateDetector:
             self._keep_only(process.node_id, process.run_id)
 
     def on_pong(self, node_id: int) -> None:
-        """Handle a ping response from an id's owner, which proves that the other process is a duplicate."""
+        """Handle a ping response, which proves that the second process claiming `node_id` is a duplicate."""
         if node_id in self._pings:
             run_id, timer = self._pings.pop(node_id)
             timer.cancel()
             self._duplicates.append(run_id)
 
     def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
-        """Isolate this process if a peer reports it as a duplicate, or lift that once its id is vacant."""
+        """Isolate this process if a peer rejects it as a duplicate. End the isolation once its id is free."""
         now_s = asyncio.get_running_loop().time()
         if refusal.code is RefusalCode.VACANT_WITH_LEADER:
             since_s = now_s - _EXPIRY_SECONDS

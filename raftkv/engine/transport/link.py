@@ -309,7 +309,7 @@ class Link:
         return self.connection.send_queue.queued_bytes if self.connection is not None else 0
 
     async def wait_until_up(self) -> None:
-        """Return once the peer has accepted a connection."""
+        """Wait until the peer has accepted a connection."""
         await self._connected.wait()
 
     async def close(self) -> None:
@@ -322,7 +322,7 @@ class Link:
             await self._task
 
     def send(self, message: bytes) -> bool:
-        """Queue an encoded message for the next `flush`. Return False if it was dropped, which is counted."""
+        """Queue an encoded message for the next `flush`, or count it as dropped and return False."""
         if self.maybe_send(message):
             return True
         self.on_dropped(message)

@@ -51,13 +51,13 @@ class MemoryNetwork:
         self._cuts.add(frozenset((one, other)))
 
     def heal(self, *hosts: str) -> None:
-        """Heal the partition between two hosts, all of one host's, or all. Stalled data then arrives."""
+        """Heal the partitions that involve all of `hosts` (default: every one), releasing stalled data."""
         self._cuts = {cut for cut in self._cuts if not cut.issuperset(hosts)}
         for end in self._ends:
             end.schedule()
 
     def reset(self, *hosts: str) -> None:
-        """Reset the connections between two hosts, all of one host's, or all. Data in flight is lost."""
+        """Reset the connections that involve all of `hosts` (default: every one). Data in flight is lost."""
         for end in [end for end in self._ends if end.hosts.issuperset(hosts)]:
             end.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 

@@ -161,7 +161,7 @@ class Resolver:
         return tuple((host, self._names[host].suggested) for _, host in moved[-_MOVES_MAX:])
 
     def adopt_moves(self, moves: tuple[HostMove, ...]) -> None:
-        """Adopt a peer's `recent_moves`, except where this node has seen an address that the peer has not.
+        """Merge the IP address changes that a peer observed, unless this node has newer information.
 
         Without a third node relaying them, two nodes that moved in succession could not find each other.
         """

@@ -46,7 +46,7 @@ class SendQueue:
         return True
 
     def take(self) -> bytes:
-        """Dequeue the next frames, less than twice `chunk_bytes` plus headers. Empty if nothing is queued."""
+        """Dequeue and return the next frames, or b"". Their payload is less than twice `chunk_bytes`."""
         queue = self._queue
         chunk_bytes = self._chunk_bytes
         parts: list[Buffer] = []

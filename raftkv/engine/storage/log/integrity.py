@@ -83,7 +83,7 @@ def read_synced_count(path: Path) -> int:
 def _recoverable(
     path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
-    """Return the number of operations before the first gap, if any, and the WAL lengths that cut it off."""
+    """Return the number of recoverable log operations, and the WAL lengths that truncate any gap."""
     wals = list(wal_sizes)
     with open_read_only(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)

@@ -163,7 +163,7 @@ class SqliteLog:
             raise LogCorrupted(None, f"invalid summary in {self._path}: {error}") from error
 
     def _check_synced_writes(self) -> None:
-        """Raise LogCorrupted if a synced write is lost. Read-only, as a writer deletes the WAL on close."""
+        """Raise LogCorrupted if a synced write was lost. Connects read-only to preserve the WAL."""
         path = self._path
         # SQLITE_CANTOPEN covers both I/O errors and wrong permissions, so try to open the files first.
         for file in (path, f"{path}-wal", f"{path}-shm"):
