@@ -213,7 +213,7 @@ class Client(Commands[S]):
         raise Stopped("the client was closed")
 
     async def _connect(self) -> RpcClient:
-        """Return the current connection, or connect to the next reachable replica. Raises NotDone."""
+        """Return the current connection, or connect to the next replica. Raises NotDone if none responds."""
         if self._connection is not None and self._connection.is_usable:
             return self._connection
         # Concurrent calls share a single connection attempt and its outcome.

@@ -71,7 +71,7 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
     loop = asyncio.get_running_loop()
 
     async def acquire() -> tuple[int | None, float]:
-        """Try to acquire the lock. Return its token (None if taken) and the loop time to release it by.
+        """Try to acquire the lock. Return its token (None if taken) and its deadline in event loop time.
 
         The deadline counts from when the request is sent, because the lease cannot start any earlier.
         """

@@ -65,7 +65,7 @@ _Result = TypeVar("_Result")
 
 
 class LibraryMachine(GroupCallbacks):
-    """Base class of `RowMachine` and `ByteMachine`. Tracks the applied position; has no cluster versions."""
+    """Base class of `RowMachine` and `ByteMachine`. Tracks the last applied log entry."""
 
     cluster_version = FIRST_CLUSTER_VERSION
     is_observed = has_passwords = False
@@ -95,7 +95,7 @@ class LibraryMachine(GroupCallbacks):
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
     def apply_digest(self, entry_id: EntryId, _payload: bytes, /) -> None:
-        """Skip a DIGEST entry. Only a `RowMachine` has rows to compare."""
+        """Skip a consistency check entry, because only a `RowMachine` has rows to compare."""
         self.apply_empty(entry_id)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
@@ -142,7 +142,7 @@ class RowMachine(LibraryMachine):
     # -- building entries -------------------------------------------------------------------
 
     def adds_data(self, _command: list[bytes]) -> bool:
-        """Return False. Only running a command shows whether it adds data, so the leader decides."""
+        """Return False, because the leader must run a command to find out whether it adds data."""
         return False
 
     def begin_entry(self, _index: int, time_ms: int, *, may_add: bool, available_bytes: int) -> None:
@@ -216,7 +216,7 @@ class RowMachine(LibraryMachine):
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
-        """Record the progress of the replica consistency check, and open a scan of the range to hash."""
+        """Record the progress of the consistency check, and open a scan of the key range to hash."""
         self.apply_empty(entry_id)
         rows = self._overlay.unstored
         rows.add({COMPARISON_ROW: payload}, ())
@@ -242,7 +242,7 @@ class RowMachine(LibraryMachine):
     def read(self, function: Callable[[Any], _Result], now_ms: int) -> tuple[_Result, bool]:
         """Call `function` with the stored state. Return its result, and whether it accessed `State.now`.
 
-        Expiration is based on log time, which is the same on all replicas.
+        Expiration is based on cluster time, which is the same on all replicas.
         """
         time_ms = self._store.applied.log_time_ms
         context = CallContext(
@@ -375,7 +375,7 @@ class ByteMachine(LibraryMachine):
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Add commands to the entry without running them. Each reply is a position in it, or an error."""
+        """Add commands to the entry without running them. `answer` gets each one's position, or an error."""
         for (command,) in run.commands:
             if len(command) > self._available_bytes:
                 answer.replies.append(error_reply(NotDone(NO_SPACE_TEXT)))
@@ -410,7 +410,7 @@ class ByteMachine(LibraryMachine):
         return [self._results[reply] if isinstance(reply, int) else reply for reply in answer.replies]
 
     def store(self) -> int:
-        """Store a snapshot if one is due. Return the number of row ranges deleted: 1 if so, else 0."""
+        """Store a snapshot if one is due. Return the number of deleted row ranges (1 per snapshot)."""
         if self._commands_left > 0 and self._bytes_left > 0:
             return 0
         snapshot = self._machine.snapshot()

@@ -163,7 +163,7 @@ class ClusterMember(ABC):
     # -- startup and shutdown ---------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        """Start the replica and wait until it is listening. Raises Stopped or ValueError."""
+        """Start the replica and wait until it is listening. Raises Stopped if startup fails."""
         if os.getpid() != self._pid:
             if self._task is not None:
                 raise Stopped(_FORKED_TEXT)
@@ -250,7 +250,7 @@ class ClusterMember(ABC):
             self._fail(error)
 
     def _config_in(self, directory: Path) -> ReplicaConfig:
-        """Return the config with `data_dir` inside `directory`. Raises Stopped if that holds foreign data."""
+        """Return the config for `directory`. Raises Stopped if it holds data of another kind of node."""
         if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
             raise Stopped(f"{directory} contains data from another kind of replica or from a Redis node")
         return replace(self._config, data_dir=str(directory / self._KIND))
@@ -282,7 +282,7 @@ class ClusterMember(ABC):
         self._stop(reason)
 
     def _restart_engine(self, corruption: RestartNeeded) -> None:
-        """Stop the engine so that `_run` restarts it to recover. Pending writes fail, but waits continue."""
+        """Stop the engine so that `_run` restarts it. Pending writes fail, and other calls keep waiting."""
         if self._ended.is_set():
             return
         log.error("restarting replica: %s", corruption)
@@ -325,7 +325,7 @@ class ClusterMember(ABC):
             raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
-        """Raise unless the replica is running in this process and event loop. Also wakes it if idle."""
+        """Raise unless the replica is running in this process and event loop. Resume its regular ticks."""
         self._check_running()
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the replica is running on another event loop; use Blocking or a Client")
@@ -345,7 +345,7 @@ class ClusterMember(ABC):
                 future.set_result(True)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
-        """Wait until `is_done()`, polling on every tick. Return False on timeout. Raises Stopped."""
+        """Wait until `is_done()` is true. Return False on timeout. Raises Stopped if the replica stops."""
         self._check()
         if self._is_started and is_done():
             return True
@@ -426,11 +426,11 @@ class ClusterMember(ABC):
             _resolve(self._writes.pop(seq), reply)
 
     def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """For the engine: these commands will never run, so their callers get NotDone."""
+        """Fail the callers of `commands` with NotDone, because the engine will never run them."""
         self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """For the engine: these commands may still be committed, so their callers get OutcomeUnknown."""
+        """Fail the callers of `commands` with OutcomeUnknown, because the commit timed out."""
         unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
         self.resolve(first_seq, [error_reply(unknown)] * len(commands))
 

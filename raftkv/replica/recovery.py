@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 async def back_up(node: Node, path: Path, kind: str) -> None:
-    """Write the applied state of a running node to a backup file. Raises NotDone, OSError."""
+    """Write a running node's state to a backup file. Raises NotDone if the node cannot take a snapshot."""
     disks = node.engine.disks
     if disks.space.is_low:
         raise NotDone(NO_SPACE_TEXT)
@@ -60,7 +60,7 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
 
 
 def restore(config: EngineConfig, storage: Storage, path: Path, kind: str) -> None:
-    """Create the data directory of an initial member from a backup. Raises ValueError, Stopped, OSError."""
+    """Create an initial member's data directory from a backup. `ClusterMember.restore` lists the errors."""
     if config.listed is None:
         raise ValueError(f"add {config.member.address} to members: only initial members can be restored")
     members = tuple((each.node_id, each.peer_address) for each in config.members)
@@ -83,7 +83,7 @@ def restore(config: EngineConfig, storage: Storage, path: Path, kind: str) -> No
 
 
 def recover(config: EngineConfig, storage: Storage) -> None:
-    """Check a stopped replica, and make it the only voter of a new cluster. Raises Stopped, OSError."""
+    """Make a stopped replica the only voter of a new cluster. Raises Stopped if its data is unusable."""
     custom = "" if isinstance(storage, str) else storage  # a wrong name must not make the log look corrupt
     try:
         with locked_for_reading(Path(config.data_dir)) as handle:

@@ -59,7 +59,7 @@ class StoredRows:
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Record newly written rows, so that `expired` does not skip any expiry rows among them."""
+        """Record newly written rows so that `expired` does not skip any expiry rows among them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key

@@ -3,7 +3,7 @@
     message   length u32 | MessagePack [number, [word, ...]]
 
 The first word of a request is its operation. The response has the same number, and the reply as its only
-word. Responses may arrive out of order. The replica also sends heartbeats, so that clients can detect a hang.
+word. Responses may arrive out of order. The replica also sends heartbeats so that clients can detect a hang.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class _RpcProtocol(asyncio.Protocol):
         self._timer.cancel()
 
     def _next_message(self) -> tuple[int, list[bytes]] | None:
-        """Take a message from the buffer. None if it is incomplete. Raises ProtocolError."""
+        """Pop the next message, or return None if it is incomplete. Raises ProtocolError if malformed."""
         if (data := self._splitter.take()) is None:
             return None
         try:
@@ -91,7 +91,7 @@ class RpcServer(_RpcProtocol):
         self._may_write.set()
 
     def data_received(self, data: bytes) -> None:
-        """Start all fully received requests. Raises ProtocolError, which closes the connection."""
+        """Start all fully received requests. A malformed one raises ProtocolError, closing the connection."""
         self._splitter.feed(data)
         self._start_calls()
 
@@ -161,7 +161,7 @@ class RpcClient(_RpcProtocol):
 
     @classmethod
     async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> RpcClient:
-        """Connect to a replica. Raises NotDone."""
+        """Connect to a replica. Raises NotDone if the connection fails."""
         connection = cls(bytes_max)
         try:
             await call(
@@ -176,7 +176,10 @@ class RpcClient(_RpcProtocol):
         return connection
 
     async def request(self, words: list[bytes]) -> bytes:
-        """Send a request, and return its reply. Raises NotDone, OutcomeUnknown."""
+        """Send a request and return its reply.
+
+        Raises NotDone if the connection is already closed, and OutcomeUnknown if it closes before the reply.
+        """
         if not self.is_usable:
             raise NotDone("the connection to the replica is closed")
         number = next(self._numbers)

@@ -62,7 +62,7 @@ class ReplicaConfig(EngineConfig):
 
 
 def address_of(text: str, name: str = "address") -> Address:
-    """Parse HOST:PORT. Raises ValueError."""
+    """Parse HOST:PORT. Raises ValueError, naming the argument `name`, if the address is invalid."""
     try:
         if not isinstance(text, str) or "@" in text:
             raise ValueError("must be HOST:PORT")
@@ -72,7 +72,7 @@ def address_of(text: str, name: str = "address") -> Address:
 
 
 def network_of(network: str | Network) -> Network:
-    """Return the transport for "tcp" or "grpc". A Network instance is returned as is. Raises ValueError."""
+    """Resolve "tcp" or "grpc" to a Network, or pass a Network through. Other values raise ValueError."""
     if not isinstance(network, str):
         return network
     if network == "grpc":

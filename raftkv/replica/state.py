@@ -348,7 +348,7 @@ def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
 
 
 def schema_of(kind: type[State]) -> Schema:
-    """Return the schema of a State subclass, building it on first use. Raises TypeError."""
+    """Return the cached schema of a State subclass. Raises TypeError if a field or method is invalid."""
     if kind._schema is None:
         kind._schema = Schema(kind)
     return kind._schema

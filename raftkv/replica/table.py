@@ -80,7 +80,7 @@ class CallContext:
     _is_preserving: bool = False
 
     def preserve_unknown_members(self) -> None:
-        """Make `encode` restore the undeclared members that `decode` skips. Local reads do not need this."""
+        """Make `encode` preserve stored attributes that this version of the class does not declare."""
         self._is_preserving = True
 
     def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
@@ -275,6 +275,6 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
 
 
 def count_row(former: bytes, count_delta: int) -> bytes:
-    """Return the encoded entry count `former` plus `count_delta`. Empty for zero, which deletes the row."""
+    """Add `count_delta` to the encoded entry count `former`. Zero is encoded as b"" to delete the row."""
     count = int.from_bytes(former) + count_delta
     return count.to_bytes(8) if count else b""

@@ -93,7 +93,7 @@ class Simulation:
         """Start a cluster of `size` replicas (1 to 9, default 3), and return it once all are ready.
 
         `kind` is the state class, or a list with one class per replica. `settings` are passed to `Replica`.
-        By default, replicas flush every 50 commands and retain a short log, so that even short tests exercise
+        By default, replicas flush every 50 commands and retain a short log so that even short tests exercise
         snapshots.
         """
         kinds = list(kind) if isinstance(kind, Sequence) else [kind] * (3 if size is None else size)

@@ -78,7 +78,7 @@ class UnknownMembers:
         self._new_classes: set[type] = set()
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
-        """Record any unknown members of `value`, decoded from `data`. Arguments and reads have no row key."""
+        """Record the members in `data` that the decoded `value` lacks. `row_key` is its row, if tracked."""
         affected_before = frozenset(self.affected)
         known = _encode(value)
         # Sets encode in any order, so compare the bytes regardless of order.
@@ -97,7 +97,7 @@ class UnknownMembers:
             self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
-        """Record that a row was deleted, so that a new value there inherits no unknown members."""
+        """Record that a row was deleted so that a new value there inherits no unknown members."""
         self._by_row.pop(row_key, None)
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
@@ -132,7 +132,7 @@ class UnknownMembers:
         return decoded
 
     def _note_existing(self, values: Iterable[object], copied: frozenset[type]) -> None:
-        """Record stored objects without unknown members, so that they are not mistaken for copies.
+        """Record stored objects without unknown members so that they are not mistaken for copies.
 
         The command may already have put copies of the classes in `copied` into these values.
         """

@@ -1,4 +1,4 @@
-"""Simulates the clock, threads and disk of a replica, so that tests do not depend on machine speed."""
+"""Simulates the clock, threads and disk of a replica so that tests do not depend on machine speed."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class ThreadlessLoop(GuardedLoop):
         return _DelayedWriter(self, sync, on_synced)
 
     def start_worker(self, _name: str) -> Any:
-        """Return this loop as the worker, so that jobs run synchronously."""
+        """Return this loop as the worker so that jobs run synchronously."""
         return self
 
     def submit(self, job: Callable[[], object], on_done: Callable[[object], None] | None = None) -> None:

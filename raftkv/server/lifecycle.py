@@ -54,7 +54,7 @@ class RunningNode:
         on_failure: Callable[[BaseException], object],
         config_path: Path | None = None,
     ) -> None:
-        """`on_failure` handles fatal engine errors. `config_path` is the file that CONFIG REWRITE writes."""
+        """Prepare a node. `on_failure` handles fatal engine errors. CONFIG REWRITE writes `config_path`."""
         #: The startup configuration.
         self.config = config
         self.environment = environment

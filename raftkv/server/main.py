@@ -197,7 +197,7 @@ class _NodeProcess(RunningNode):
 def _start_again(
     reason: RestartNeeded, watchdog: Watchdog, is_stopping: Callable[[], bool] = lambda: False
 ) -> NoReturn:
-    """Restart the node by `exec` of the same command line, so that startup recovery runs.
+    """Restart the node by `exec` of the same command line so that startup recovery runs.
 
     For the data and the clients, this looks like a crash. The pid is unchanged, so no supervisor is needed.
     If the node `is_stopping`, for example right after its removal, exit and leave recovery to the next start.

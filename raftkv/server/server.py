@@ -85,7 +85,7 @@ def _built_in_commands() -> tuple[CommandSpec, ...]:
 
 
 def load_commands(config: ServerConfig) -> CommandTable:
-    """Return the built-in commands plus those from `command_modules`. Raises ConfigError."""
+    """Return the built-in commands plus those from `command_modules`. Raises ConfigError for a bad module."""
     return with_modules(build_table(), config)
 
 
@@ -104,7 +104,7 @@ class Server(CoreServer):
     ) -> None:
         """Recover the node from disk. `secrets` is None for a node that reads no files, as in tests.
 
-        Raises DataDirRefused.
+        Raises DataDirRefused if the data directory is unusable.
         """
         table = load_commands(settings.config)
         observer = self.observer = Observer(resources.clock, resources.loop, settings.config)

@@ -1,4 +1,4 @@
-"""Tracks the node with the least memory, so that all nodes apply the same value size limit.
+"""Tracks the node with the least memory so that all nodes apply the same value size limit.
 
 Nodes report their memory when they connect, and shards include it in their reports. The leader (of shard 1,
 if sharded) stores the smallest node as a cluster-wide setting, unless all nodes have the same memory.

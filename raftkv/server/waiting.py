@@ -1,7 +1,7 @@
 """Lets `raftkv status` show why a node has not joined a cluster yet.
 
 Such a node has no data and no ACL users. It replies only to RAFT INFO, MEMBERS and DRAIN, and closes the
-connection on any other command, so that clients try another node.
+connection on any other command so that clients try another node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class WaitingPorts:
     """Listens on the cluster ports while a node waits to join. The server takes them over after `aclose`."""
 
     def __init__(self, config: ServerConfig, secrets: ServerSecrets, ports: dict[int, BoundPort]) -> None:
-        """`ports` maps each client port number to its bound socket."""
+        """Prepare to listen on `ports`, which maps each client port number to its bound socket."""
         self._config = config
         self._secrets = secrets
         self._ports = ports
@@ -99,7 +99,7 @@ class _Connection(asyncio.Protocol):
         self._ports.add(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """Reply and close. Unlike other clients, `raftkv status` pipelines AUTH with its request."""
+        """Reply with the reason for waiting, then disconnect. An AUTH must arrive with the request."""
         requests = self._parser.read(data)
         if requests and tuple(word.upper() for word in requests[-1][:2]) in _ANSWERED:
             password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""

@@ -62,7 +62,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
 
     A node holds one backup at a time, and removes it after 90 s without a read, or on the next BEGIN if its
     client has disconnected. A node without a leader rejects BEGIN, because it may have been removed from the
-    cluster long ago. A follower first catches up, so that the backup includes all acknowledged writes. STALE
+    cluster long ago. A follower first catches up so that the backup includes all acknowledged writes. STALE
     skips both precautions. COMPLETE reports that the client verified and stored the backup, which updates the
     metrics. DISCARD means that the files were intact but not kept. With neither, the node verifies its files.
 

@@ -51,7 +51,7 @@ def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Slic
 
 
 async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """RAFT ADD: add the node at the given address, which is empty, removed or a learner. Return its id.
+    """RAFT ADD: add an empty node, a removed node or a learner by its address. Return its id.
 
     The new member becomes a voter once it has caught up with the log. With LEARNER, it stays a learner.
     """

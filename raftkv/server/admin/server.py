@@ -85,7 +85,7 @@ async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
 def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> Reply:
     """Return how many replicas have synced the log up to `index`.
 
-    The leader returns None while there are fewer than `least`, so that WAIT keeps waiting. Followers do not
+    The leader returns None while there are fewer than `least` so that WAIT keeps waiting. Followers do not
     track replicas, so they return the guaranteed minimum, or an error on the cluster port.
     """
     reached = engine.replicas_at(index)

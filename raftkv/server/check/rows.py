@@ -293,7 +293,7 @@ class _StateCheck:
 
 
 def _expiry_in(table: int, row: bytes) -> int:
-    """Return the time at which an expiry index must list a key, given the key's stored `row`. 0 if none.
+    """Return the expiry time under which the key stored in `row` should be indexed, or 0 for none.
 
     `table` selects the index: EXPIRES has the key's own expiry, and FIELDS the earliest one of its hash
     fields.
@@ -306,7 +306,7 @@ def _expiry_in(table: int, row: bytes) -> int:
 
 
 def _shown(row_key: bytes) -> str:
-    """Return the first 48 bytes of `row_key` in hex, so that a report reveals little user data."""
+    """Return the first 48 bytes of `row_key` in hex so that a report reveals little user data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
 
 

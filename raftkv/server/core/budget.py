@@ -5,8 +5,8 @@ large reply. If no memory is available, the client waits, and TCP flow control s
 four parts:
 
     1/3   shared by all requests and replies
-    1/3   reserved for the oldest request, so that it can finish when partial requests fill the shared part
-    1/6   reserved for small requests, so that they never queue behind large ones
+    1/3   reserved for the oldest request so that it can finish when partial requests fill the shared part
+    1/6   reserved for small requests so that they never queue behind large ones
     1/6   headroom for allocations that cannot wait: replies to executed writes, and published messages
 
 No single request or reply may exceed a third of the budget, so the oldest one always fits. Per-connection
@@ -72,7 +72,7 @@ class Usage:
     transferred_bytes: int
     #: True if the client waits for the node, for example for a commit.
     awaits_node: bool
-    #: "begun" while the client has a long read, and "queued" while that waits for other long reads to end.
+    #: "begun" while the client runs an incremental read, and "queued" while its read waits to start.
     long_read: LongReadState
     #: True if the client has not authenticated.
     is_anonymous: bool
@@ -134,7 +134,7 @@ class MemoryBudget:
     """Grants memory to a node's clients, oldest request first."""
 
     def __init__(self, settings: ServerSettings, clock: DeadlineClock) -> None:
-        """`clock` barely advances while the node is busy, so clients do not appear stalled in that time."""
+        """Create the budget. `clock` slows down while the node is busy, to avoid false client stalls."""
         self._settings = settings
         self._clock = clock
         self._total_bytes = int(settings.config.in_flight_bytes_max)
@@ -177,7 +177,7 @@ class MemoryBudget:
         return any(account.wait for account in self._accounts.values())
 
     def add_tight_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever `is_tight` becomes True."""
+        """Call `listener` whenever the budget comes under memory pressure (`is_tight`)."""
         self._tight_listeners.append(listener)
 
     def set_connections_bytes(self, size_bytes: int) -> None:
@@ -197,7 +197,7 @@ class MemoryBudget:
     # -- granting ---------------------------------------------------------------------------
 
     def maybe_grant_input(self, client_id: int, size_bytes: int, resume: Callable[[], None]) -> bool:
-        """Return True if a client may receive `size_bytes` more. Otherwise call `resume` once it may."""
+        """Request memory for more input. Return True if granted now, or else call `resume` when granted."""
         account = self._measure(client_id)
         account.input_wait = None
         if account.usage.is_anonymous or self._fits(account, size_bytes):
@@ -208,7 +208,7 @@ class MemoryBudget:
         return account.input_wait is None
 
     def maybe_grant_reply(self, client_id: int, size_bytes: int, resume: Callable[[], None] | None) -> bool:
-        """Return True if a reply of `size_bytes` fits. Otherwise call `resume`, if given, once it does.
+        """Request memory for a reply. Return True if granted now, or else call `resume` when granted.
 
         The memory then stays reserved until `end_reservation` is called.
         """
@@ -228,7 +228,7 @@ class MemoryBudget:
             account.reserved_bytes = 0
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
-        """True if a client may grow by `size_bytes` now. Pass `oldest` if it is known."""
+        """True if `account` can be granted `size_bytes` now. Passing the `oldest` account saves a search."""
         total_bytes = account.size_bytes + size_bytes
         if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self._share_bytes:
             return True
@@ -240,7 +240,7 @@ class MemoryBudget:
         return has_space and account is (oldest or self._find_oldest(account))
 
     def _has_space_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
-        """True if the oldest client could grow by `size_bytes` if the clients held `pool_bytes`."""
+        """True if the oldest request could be granted `size_bytes`, given the usage in `pool_bytes`."""
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
 
@@ -248,8 +248,8 @@ class MemoryBudget:
         """Return the client that may use the reserve for the oldest request. `asking` is the requester.
 
         The result is the oldest client that needs more memory, or soon may. A client that has used the
-        reserve keeps it while the node processes its request. If that request is queued behind long reads,
-        the oldest long read gets the reserve instead, because they could otherwise deadlock.
+        reserve keeps it while the node processes its request. If that request is queued behind incremental
+        reads, the oldest such read gets the reserve instead, because they could otherwise deadlock.
         """
         silent_ns = self._clock.now_ns - _SILENCE_NS
         queued = None
@@ -316,7 +316,7 @@ class MemoryBudget:
         return has_resumed
 
     def _held_up(self, waiting: list[_Account]) -> list[_Account]:
-        """Return the `waiting` clients, plus any clients queued behind a waiting client's long read."""
+        """Return the `waiting` clients, plus those queued behind a waiting client's incremental read."""
         if all(account.usage.long_read != "begun" for account in waiting):
             return waiting
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
@@ -347,7 +347,7 @@ class MemoryBudget:
     # -- measuring --------------------------------------------------------------------------
 
     def update(self, client_id: int) -> None:
-        """Measure a client whose memory has grown without a grant. This may close any client."""
+        """Remeasure a client whose memory grew without a grant. Disconnect clients if over the limit."""
         if client_id in self._holders:
             self._drop_if_empty(self._measure(client_id))
             self._enforce_limits()

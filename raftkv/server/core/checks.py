@@ -75,7 +75,7 @@ class Checks:
         self.refresh()
 
     def refresh(self) -> None:
-        """Recompute `are_needed`, which is True with shards, with low disk space, or during an import.
+        """Recompute whether commands need checks: with sharding, low disk space, or a running import.
 
         Call this after a command that may have started an import, or stored a slot table.
         """

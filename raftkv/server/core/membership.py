@@ -60,7 +60,7 @@ async def admit(
 
 
 def node_id_of(text: bytes) -> int:
-    """Parse an argument as a node id. Raises CommandError."""
+    """Parse an argument as a node id. Raises CommandError if it is invalid."""
     error = Error(f"ERR Invalid node id: {printable(text)}")
     node_id = integer_of(text, error, least=1)
     if node_id > _ID_MAX:

@@ -76,7 +76,7 @@ class CoreServer:
         *,
         request_stop: Callable[[], None],
     ) -> None:
-        """Recover the node from disk. Raises DataDirRefused."""
+        """Recover the node from disk. Raises DataDirRefused if the data directory is unusable."""
         self.settings = settings
         self._request_stop = request_stop
         links = resources.links
@@ -143,7 +143,7 @@ class CoreServer:
         has_copy = resources.disks.data_dir.login_rows is not None
         #: See `lacks_users`. The existence of the copy carries this across restarts.
         self._had_users = has_copy or bool(resources.identity.agreed)
-        #: True once the users are durable, so that a crash cannot revert the node to a state without them.
+        #: True once the users are durable, so a crash cannot revert the node to a state without them.
         self._are_users_durable: Callable[[], bool] = lambda: self._had_users
         if not has_copy:  # after a crash, a copy may be newer than the state
             self._maybe_copy_users()
@@ -184,7 +184,7 @@ class CoreServer:
         """Report subscriptions to the peers, and flush changed users and settings. Raises StorageFailure."""
         self.pubsub.peers.on_second()
         # After a crash, the node uses the users and settings from its last flush until it has replayed the
-        # log. Flush changes promptly, so that a restart does not temporarily revive an old password.
+        # log. Flush changes promptly so that a restart does not temporarily revive an old password.
         if self._must_flush:
             self._must_flush = False
             self.engine.flushes.begin()

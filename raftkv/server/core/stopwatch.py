@@ -48,7 +48,7 @@ class Stopwatch:
         self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)
         latency_ms = config.latency_threshold_ms
         self._report_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
-        #: True if each command must be timed separately, so that bulk handlers can't be used.
+        #: True if each command must be timed separately, so bulk handlers can't be used.
         self.times_each = 0 <= slower_than_us < TIME_EACH_BELOW_US
         self._statistics.slowlog.resize(config.slowlog_count_max)
         self._statistics.latency.threshold_ms = latency_ms
@@ -75,7 +75,7 @@ class Stopwatch:
     ) -> None:
         """Record that the handler of a request returned `result` after `duration_ns`.
 
-        A `Sliced` result is recorded when its last step has run. The slow log names the client of `session`.
+        An incremental read is recorded when it finishes. The slow log names the client of `session`.
         """
         if type(result) is Sliced:
             result.work = self._timed_steps(spec, args, result.work, duration_ns, session)
@@ -95,9 +95,9 @@ class Stopwatch:
         duration_ns: int,
         session: Session | None,
     ) -> SlicedWork:
-        """Run the steps of a long command, add their times to `duration_ns`, and record the total.
+        """Run an incremental read, add its run time to `duration_ns`, and record the total.
 
-        The pauses between the steps, in which other clients run, are not counted.
+        Pauses in which other clients run are not counted.
         """
         while True:
             began_ns = self.now_ns()

@@ -5,5 +5,5 @@ Redis commands through `caller`. `connections` enforces timeouts and memory limi
 console's static files. Metrics and cluster status come from `server.monitoring`.
 
 An API request has the same permissions and consistency guarantees as the Redis commands it runs. All HTTP
-work is done in short steps so that it does not delay Raft heartbeats.
+work yields to the event loop frequently so that it does not delay Raft heartbeats.
 """

@@ -187,7 +187,8 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
 def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> list[bytes]:
     """Return the write `command`, wrapped in ONCE if the request has an Idempotency-Key header.
 
-    ONCE stores the reply so that a retry does not repeat the write. Raises HttpError.
+    ONCE stores the reply so that a retry does not repeat the write. Raises HttpError if the header is
+    invalid or cannot be used for this request.
     """
     if "Idempotency-Key" not in request.headers:
         return command
@@ -209,7 +210,7 @@ def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> lis
 def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None) -> bytes:
     """Return the key under which a shard stores the reply for the Idempotency-Key `name`.
 
-    A hash tag places this key in the same `slot` as the written key, so that both migrate together.
+    A hash tag places this key in the same `slot` as the written key so that both migrate together.
     Raises HttpError if there is no slot, or if `name` was used before the cluster was sharded.
     """
     if slot is None:
@@ -261,7 +262,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
 
 
 def _argument_of(word: bytes) -> bytes:
-    """Convert a JSON number, string or base64 object into a command argument. Raises HttpError."""
+    """Convert a JSON number, string or base64 object to a command argument. Other values raise HttpError."""
     if word[0] in b"-0123456789":
         return word
     return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
@@ -347,7 +348,7 @@ ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
 async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
     """Parse the URL's query parameters, and select the database given by the `db` parameter.
 
-    Parameters not in `names` are rejected, so that a misspelled `ttl` cannot create a key that never expires.
+    Parameters not in `names` are rejected so that a misspelled `ttl` cannot create a key that never expires.
     """
     text = request.rel_url.raw_query_string
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")

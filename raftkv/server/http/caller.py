@@ -60,7 +60,7 @@ class HttpError(Exception):
     """Aborts an HTTP request with an error response. The message starts with a Redis prefix, such as ERR."""
 
     def __init__(self, text: str, status: int = 0) -> None:
-        """The HTTP `status` code defaults to one derived from the prefix of the error `text`."""
+        """Create an error. By default, the HTTP `status` is derived from the Redis prefix of `text`."""
         super().__init__(text)
         known = [code for start, code in _ERR_STATUSES.items() if text.startswith(start)]
         self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
@@ -70,7 +70,7 @@ class HttpRedirect(HttpError):
     """Aborts an HTTP request with a 307 redirect to a node in another shard."""
 
     def __init__(self, text: str, url: str) -> None:
-        """`text` is the error message, and `url` the base URL of the redirect target, without a path."""
+        """Create a redirect with the message `text`. `url` is the target's base URL, without a path."""
         super().__init__(text, 307)
         self.url = url
 
@@ -188,7 +188,7 @@ class Caller(asyncio.Transport):
         Otherwise a client might retry a script that has already modified data.
         """
         self.check(*args)
-        self._check_slot(args)  # outside the try block, so that routing errors keep their status code
+        self._check_slot(args)  # outside the try block so that routing errors keep their status code
         raised = self._connection.replies.record_errors()
         try:
             return await self.call(*args)
@@ -254,7 +254,7 @@ class Caller(asyncio.Transport):
     def url_of(self, number: int) -> str | None:
         """Return the URL of a node of shard `number`, preferably a reachable one. None if none is known.
 
-        If this node uses HTTPS, only HTTPS URLs are considered, so that a redirect cannot expose a password.
+        If this node uses HTTPS, only HTTPS URLs are considered so that a redirect cannot expose a password.
         """
         report = self.server.shards.map.report_for(number)
         members = () if report is None else (report.master, *report.replicas)

@@ -1,7 +1,7 @@
 """Enforces connection limits, timeouts and input buffer limits for HTTP, none of which aiohttp provides.
 
 An attacker can open connections and never finish a request (Slowloris). At the limit, a new connection
-therefore evicts the least recently used idle one, so that health checks can always connect.
+therefore evicts the least recently used idle one so that health checks can always connect.
 
 aiohttp parses all input as soon as it arrives, so each connection buffers its input and feeds it to aiohttp
 in steps: headers once the previous response is sent, and the body when the handler reads it. All HTTP work
@@ -66,7 +66,7 @@ class HttpConnections:
         self._waiting: dict[asyncio.Event, None] = {}
 
     async def wait_for_time_slice(self) -> None:
-        """Wait until the caller may do its next short step of HTTP work.
+        """Wait until the event loop has time for more HTTP work.
 
         All connections share one time budget per event loop iteration. Callers proceed in FIFO order.
         """
@@ -141,7 +141,7 @@ class HttpConnection(asyncio.Protocol):
         return self._connections.maybe_admit(self)
 
     def count_handled(self, size_bytes: int) -> None:
-        """Record processed body or reply bytes, so that the memory budget sees the request make progress."""
+        """Record processed body or reply bytes so that the memory budget sees the request make progress."""
         self._handled_bytes += size_bytes
 
     @property

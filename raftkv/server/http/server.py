@@ -238,7 +238,7 @@ class _Site:
 
     @asynccontextmanager
     async def _authenticated(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
-        """Yield a Redis client authenticated with the request's credentials. Raises HttpError."""
+        """Yield a Redis client with the request's credentials. Raises HttpError if authentication fails."""
         connection = _connection_of(request)
         assert request.transport is not None, "the connection was just checked to be open"
         with closing(Caller(self._server(), connection, request.transport)) as caller:

@@ -141,7 +141,7 @@ def _open_to_read(
 ) -> Generator[None, None, Search]:
     """Parse a document's JSON `text` as `decode_along` does, and return an object that evaluates `paths`.
 
-    This generator yields before parsing, so that the read of a large document pauses there. While that read
+    This generator yields before parsing so that the read of a large document pauses there. While that read
     is queued, it holds only the text, and not the much larger parsed form.
     """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP) if len(text) < WORK_PER_STEP else WORK_PER_STEP
@@ -256,7 +256,7 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], whitespace: _L
 def _lay_out(value: Value, whitespace: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
     """Append `value` to `out` as indented JSON. `margin` is the indentation of the current level.
 
-    This yields after each item, so that the caller can check the size and pause.
+    This yields after each item so that the caller can check the size and pause.
     """
     if type(value) not in CONTAINERS or not value:
         out += encode(value)
@@ -657,7 +657,7 @@ def _change(
     added_bytes = sum(parsed_bytes(text) + HELD_ITEM_BYTES for text in added)
     keyspace.rows.check_space(len(changed) * added_bytes)
     results: list[Any] = [None] * len(matches)
-    # Process inner arrays first, so that an outer value returned by JSON.ARRPOP omits the nested pops.
+    # Process inner arrays first so that an outer value returned by JSON.ARRPOP omits the nested pops.
     for position, match in reversed(changed) if list in kinds else changed:
         results[position] = change(match)
         keyspace.check_time()

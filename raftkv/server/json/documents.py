@@ -140,7 +140,7 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
 
 @dataclass(slots=True)
 class Document:
-    """A document that RESTORE has decoded. It has `save`, so that RESTORE can treat it like other types."""
+    """A document that RESTORE has decoded. It has `save` so that RESTORE can treat it like other types."""
 
     keyspace: Keyspace
     key: bytes

@@ -1,7 +1,7 @@
 """Finds the values that a path selects in a JSON document, in the same order as RedisJSON.
 
 `path_parser` parses the paths. A path as short as `$..*..*..*..*` can take hours and select billions of
-values. The search is therefore lazy and yields frequently, so that a read can let other commands run and a
+values. The search is therefore lazy and yields frequently so that a read can let other commands run and a
 write can check its time limit. No existing JSONPath library can be interrupted in this way.
 """
 
@@ -93,7 +93,7 @@ class Path:
 
     @property
     def is_static(self) -> bool:
-        """True if each segment is a single name or index, so that the path selects at most one value."""
+        """True if each segment is a single name or index, so the path selects at most one value."""
         return all(each.is_static for each in self.segments)
 
 
@@ -137,7 +137,7 @@ class Match(msgspec.Struct, gc=False):
 class Search:
     """Evaluates JSON paths on one document, which must be parsed along these paths.
 
-    Costly operations, such as regex matches, add to `keyspace.work`, so that the caller knows when to pause.
+    Costly operations, such as regex matches, add to `keyspace.work` so that the caller knows when to pause.
     """
 
     def __init__(self, keyspace: Keyspace, root: Value) -> None:
@@ -153,7 +153,7 @@ class Search:
     def matches(self, segments: tuple[Segment, ...], start: Match | None = None) -> Iterator[Match | None]:
         """Yield the values that the path `segments` select below `start` or the root, depth first.
 
-        None is yielded in between, so that the caller can pause even while nothing matches. Raises
+        None is yielded in between so that the caller can pause even while nothing matches. Raises
         CommandError if a filter's regular expression is too costly.
         """
         first = Match(self._top, 0, self.root) if start is None else start

@@ -35,7 +35,7 @@ _Response = TypeVar("_Response", NodeReport, Activity)
 
 
 class _CachedFetch(Generic[_Result]):
-    """Caches the result of an asynchronous fetch briefly, so that concurrent requests share one fetch."""
+    """Caches the result of an asynchronous fetch briefly so that concurrent requests share one fetch."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[_Result] | None = None
@@ -91,7 +91,7 @@ class StatusCollector(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Add a log record to the console's event list.
 
-        Only the latest "up" and "down" events of each peer link are kept, so that an unreachable or flapping
+        Only the latest "up" and "down" events of each peer link are kept so that an unreachable or flapping
         peer cannot push other events, such as an election, out of view.
         """
         text = record.getMessage()[:_EVENT_CHARS_MAX].encode(errors="replace").decode()

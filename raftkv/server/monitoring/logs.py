@@ -55,7 +55,7 @@ class LogFormatter(logging.Formatter):
 
 
 def _escaped(text: str) -> str:
-    """Escape non-printable characters, so that clients cannot inject log lines or terminal escapes."""
+    """Escape non-printable characters so that clients cannot inject log lines or terminal escapes."""
     if text.isprintable():
         return text
     return "".join([char if char.isprintable() else ascii(char)[1:-1] for char in text])

@@ -32,7 +32,7 @@ class Observer:
         self.note("event-loop", late_ns)
 
     def await_tick(self, due_ns: int) -> None:
-        """Record when the next timer tick is due, so that `on_tick` can measure the event loop's lag."""
+        """Record when the next timer tick is due so that `on_tick` can measure the event loop's lag."""
         self.statistics.loop_lag.due_ns = due_ns
 
     def note(self, event: str, took_ns: int) -> None:

@@ -34,7 +34,7 @@ class Exports:
     """
 
     def __init__(self, disks: Disks, worker: Worker) -> None:
-        """`worker` is the node's snapshot thread, which also creates the RocksDB checkpoints for exports."""
+        """Set up exports. `worker` is the node's snapshot thread, which creates the RocksDB checkpoints."""
         self._disks = disks
         self._worker = worker
         #: True from the start of an export until its files are removed.

@@ -408,7 +408,7 @@ class RdbReader(RdbDecoder):
     # -- streams ----------------------------------------------------------------------------
 
     def _stream(self, code: int, key: bytes) -> Iterator[Command]:
-        """Yield the commands that recreate a stream: one RESTORE if it is small, otherwise four steps.
+        """Yield the commands that recreate a stream. A small one needs only RESTORE. For a large one:
 
         1. RESTORE creates it with its groups and consumers, but without entries.
         2. `_pending` adds the pending entries.

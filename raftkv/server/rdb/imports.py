@@ -134,7 +134,7 @@ def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
 def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
     """Run the imported `requests`, which may be SELECT or write commands, starting in database 0.
 
-    Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is rolled back.
+    Raises ScriptAborted if one of them fails, which rolls back the whole RAFT IMPORT.
     """
     keyspace = host.keyspace
     keyspace.db = 0

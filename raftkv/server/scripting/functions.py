@@ -91,7 +91,7 @@ def on_load(host: FunctionHost, args: list[bytes]) -> Reply:
 
 
 def library_name_in(code: bytes) -> bytes:
-    """Return the name in a library's first line, `#!lua name=...`. Raises CommandError."""
+    """Return the name in a library's first line, `#!lua name=...`. Raises CommandError if it is invalid."""
     if not code.startswith(b"#!"):
         raise refusal("Missing library metadata")
     if (end := code.find(b"\n", 0, 4096)) < 0:

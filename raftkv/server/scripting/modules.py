@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
-    """Return the table of built-in and configured commands. Each module runs once. Raises ConfigError."""
+    """Return `built_in` plus the commands from `command_modules`. Raises ConfigError for a bad module."""
     if not config.command_modules:
         return built_in
     by_name = {spec.name: spec for spec in built_in}

@@ -260,7 +260,7 @@ class ScriptRunner:
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
         """Call `run`, the body of the operator's Python command `name`, and return its reply.
 
-        Raises ScriptAborted at a limit or if the reply is an error, so that the writes are rolled back.
+        Raises ScriptAborted at a limit or if the reply is an error, which rolls back the writes.
         Raises CommandError if the command is rejected because of recent timeouts.
         """
         self._begin(name, is_readonly)

@@ -71,7 +71,7 @@ def mark_used(rows: WriteBatch, sha: bytes) -> None:
 
 
 def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) -> None:
-    """Store a script. Without `may_evict` it stays until SCRIPT FLUSH, even if it was evictable before."""
+    """Store a script. If `may_evict` is False, pin it until SCRIPT FLUSH, even if it is already stored."""
     if script_text(rows, sha) is not None:
         if not may_evict:
             rows.put(_USE_PREFIX + sha, None)

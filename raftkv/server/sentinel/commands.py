@@ -302,7 +302,7 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 
 
 def on_no_evict(_session: Session, args: list[bytes]) -> Reply:
-    """Accept CLIENT NO-EVICT as a no-op, so that unauthenticated clients cannot avoid eviction."""
+    """Accept CLIENT NO-EVICT as a no-op so that unauthenticated clients cannot avoid eviction."""
     client.read_switch(args)
     return OK
 

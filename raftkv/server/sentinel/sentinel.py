@@ -30,7 +30,7 @@ class Sentinel:
         links: Transport,
         pubsub: PubSub,
     ) -> None:
-        """`pubsub` carries this port's events. It must not be shared with other ports or other nodes."""
+        """Set up the port. `pubsub` carries its events, and must not be shared with other ports or nodes."""
         config = node.settings.config
         self._node = node
         self.commands = build_sentinel_table()

@@ -44,7 +44,7 @@ _RESTARTS_MAX: Final = 3
 _STALL_NS_MAX: Final = 15_000_000_000
 #: A migration is canceled if the clock skew between its two shards exceeds this.
 _CLOCK_SKEW_MS_MAX: Final = 2000
-#: After a migration, the source advances its log time to the target's, unless the gap exceeds this limit.
+#: After a migration, the source advances its cluster time to the target's, unless the gap exceeds this limit.
 #: Otherwise a target with a wrong clock could expire all keys on the source.
 _RAISE_MS_MAX: Final = 10_000
 #: The maximum pause between chunks. The pause is proportional to the latency of the last chunk, and is capped
@@ -143,7 +143,7 @@ class SlotMigrator:
             return
         progress.logged_bytes += grown_bytes
         if group.writes.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
-            # The source can neither release nor cancel. Stop sending, so that the target drops the migration.
+            # The source can neither release nor cancel. Stop sending so that the target drops the migration.
             progress.blocker = f"shard {table.shard} is out of disk space"
             return
         # The copy must outpace the log. Reading new entries is much cheaper than writing them.
@@ -205,7 +205,7 @@ class SlotMigrator:
     ) -> Release | Cancel | Finish | None:
         """Update `progress` from the target's response to the chunk `sent`.
 
-        Return the step that the source must commit next: release the slots, cancel the migration, or finish
+        Return the change that the source must commit next: release the slots, cancel the migration, or finish
         it. Return None if copying continues.
         """
         move = progress.move

@@ -146,7 +146,7 @@ class Publisher:
         self._sent_bytes -= queue.sent_bytes
         queue.sent_bytes = 0
         if not isinstance(response, Accepted):
-            # Do not retry, because the request may have arrived. Drop the queue too, so that a recovering
+            # Do not retry, because the request may have arrived. Drop the queue too so that a recovering
             # node does not receive stale messages.
             self._subscribers.count_dropped(messages_count)
             self._trim(queue, 0)

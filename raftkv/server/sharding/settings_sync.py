@@ -49,7 +49,7 @@ from raftkv.server.sharding.writer import NOT_TAKEN, StepWriter
 log = logging.getLogger(__name__)
 
 _COPY_MS: Final = 3000
-#: Added to `request_timeout_ms`, so that the node in shard 1 times out first.
+#: Added to `request_timeout_ms` so that the node in shard 1 times out first.
 _TIMEOUT_MARGIN_MS: Final = 1000
 #: The retry delay after a failure.
 _RETRY_NS: Final = 100_000_000
@@ -120,7 +120,7 @@ class SettingsSync:
     async def _forward_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
         """Forward `command`, which changes users or settings, to shard 1, and return the outcome.
 
-        If the command definitely did not run, return the reason as a string, so that the caller can retry.
+        If the command definitely did not run, return the reason as a string so that the caller can retry.
         """
         address = self._reports.address_of(FIRST_SHARD)
         first = self._map.shard_list.find(FIRST_SHARD)

@@ -1,7 +1,7 @@
 """Wires up a node's sharding components, and keeps its shard registered in the cluster's shard list.
 
 A new shard registers with shard 1, which commits the new list and reports it to the other shards. Each shard
-commits a copy, so that the shards can find each other while shard 1 is down.
+commits a copy so that the shards can find each other while shard 1 is down.
 
 Sharding is inactive until the node has a stored slot table or the `shard` setting.
 """
@@ -249,10 +249,10 @@ class Shards:
 
     @property
     def tick_due_ns(self) -> int:
-        """When `on_tick` must run next: NOW_NS while there is pending work, otherwise NEVER_NS.
+        """The deadline for the next `on_tick`: NOW_NS while there is pending work, otherwise NEVER_NS.
 
-        Pending work is an outgoing slot migration, a page relocation, or a delayed redirect. The infrequent
-        ticks of an idle node are enough for everything else.
+        Pending work is an outgoing slot migration, a page relocation, or a delayed redirect. Everything else
+        can wait for the infrequent ticks that run even without traffic.
         """
         is_busy = self._migrator.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS
@@ -497,7 +497,7 @@ class Shards:
         return reports
 
     def move_progress(self) -> tuple[int, str]:
-        """Return the rows sent by this leader in the outgoing migration, and why it is blocked, or ""."""
+        """Return the outgoing migration's sent row count, and the reason it is blocked ("" if it is not)."""
         progress = self._migrator.progress
         return (0, "") if progress is None else (progress.rows_count, progress.blocker)
 

@@ -279,7 +279,7 @@ class User(Struct, array_like=True, dict=True):
         return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
 
     def _remember(self, permit: Permit, spec: CommandSpec) -> None:
-        """Cache that `permit` allows the command `spec`, so that later checks match only keys or channels."""
+        """Cache that `permit` allows the command `spec` so that later checks match only keys or channels."""
         if "publishes" in spec.traits:
             self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
         elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
@@ -298,7 +298,7 @@ class User(Struct, array_like=True, dict=True):
         )
 
     def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
-        """Return how many leading `requests` the user may run. Only those with a spec in `specs` count."""
+        """Return how many leading `requests` the user may run, checking at most `len(specs)` of them."""
         shortcuts = self.shortcuts
         names = []
         if first := shortcuts.get(specs[0].name):  # usually a single match checks all keys

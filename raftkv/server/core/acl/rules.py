@@ -101,7 +101,7 @@ def apply_rules(
 ) -> None:
     """Apply rules of ACL SETUSER to `user`, in place.
 
-    `required` has the digests of `requirepass`. Command names are checked only if there is a `table`.
+    `required` has the digests of `requirepass`. Command names are validated only if `table` is given.
     Raises CommandError if a rule is invalid, or if the user gets too many rules.
     """
     for rule in rules:

@@ -6,6 +6,6 @@ A request passes through `listener`, `connection` (the socket and its limits), `
 `tasks`. `pubsub` and `push` send push messages. `peer_subscribers` counts the subscribers on other nodes.
 `context` holds the state shared by all clients. Start with `client`.
 
-Invariants: a client gets its replies in the order of its requests. Only `Client` blocks and resumes a client.
+Invariants: a client gets its replies in request order. Only `Client` blocks and resumes a client.
 Long-running work yields to the tick, the node's periodic timer for heartbeats and timeouts.
 """

@@ -66,7 +66,7 @@ def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[byt
 def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
     """Check the user's permissions again at EXEC, and return the error if a queued command is forbidden.
 
-    The permissions may have changed since MULTI. SORT with BY or GET is not checked before EXEC either.
+    The permissions may have changed since MULTI. The BY and GET patterns of SORT are first checked here.
     """
     user = session.user
     if user.acl_version != queued.acl_version and (denial := user.denial(spec, args)):
@@ -83,7 +83,7 @@ def check_queued(session: Session, queued: Queued, position: int) -> None:
 
 
 def runs_without_users(spec: CommandSpec) -> bool:
-    """True if a command reveals no data, so that it may run before this node can verify the login.
+    """True if a command reveals no data, so it may run before this node can verify the login.
 
     Commands that set up a connection or a transaction must pass. If SELECT or MULTI were rejected, the rest
     of a pipeline could run in the wrong database, or outside its transaction.

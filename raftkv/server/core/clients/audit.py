@@ -33,7 +33,7 @@ class Audit:
         self._logins_by_host = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns)
         # An attacker may have more addresses than `_logins_by_host` remembers.
         self._logins = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
-        # Limited per command, so that a flood of one command does not hide other commands.
+        # Limited per command so that a flood of one command does not hide other commands.
         self._commands = RateLimitedLog(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
 
     def on_failed_login(self, address: str, user: User | None) -> None:

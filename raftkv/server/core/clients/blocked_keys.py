@@ -7,8 +7,8 @@ A pending stream entry can become idle enough for XREADGROUP CLAIM without any w
 a timer. The leader also wakes its clients as soon as it proposes a change, which saves one commit round
 (`_serve_uncommitted`).
 
-The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
-or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
+The queues are not replicated, so waiting costs no log entries. Each node proposes pops only for its own
+connected clients. If several nodes compete for an element, the first pop in the log gets it.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class BlockedClient:
     def __init__(
         self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
     ) -> None:
-        """`wanted` pairs each key with the kind of data that the client waits for.
+        """Create a blocked client. `wanted` pairs each key with the kind of data that it waits for.
 
         `rest` are the request's other arguments. They only count toward the client's memory.
         """
@@ -131,7 +131,7 @@ class BlockedKeys:
             self._check(name)
 
     def end_attempt(self, client: BlockedClient) -> None:
-        """End a woken client's attempt to pop, so that other clients can be woken.
+        """End a woken client's attempt to pop so that other clients can be woken.
 
         All its keys are rechecked, because it may have popped from a different key than the one that woke it.
         """
@@ -250,7 +250,7 @@ class BlockedKeys:
     def _wake(self, name: _Name, queue: _Queue, available_count: int) -> None:
         """Wake the longest-waiting clients of a queue: one per element, minus the pops in flight.
 
-        A pop counts even if it has run already. If it found nothing, its client is still first in line.
+        A pop counts as in flight until its attempt ends. If it finds nothing, its client stays first in line.
         """
         free_count = min(available_count - queue.attempts_count, _ATTEMPTS_MAX)
         sleeping = filter(attrgetter("is_asleep"), queue.clients)

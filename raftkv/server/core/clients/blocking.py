@@ -65,7 +65,7 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
-        """Replace each `$` and `+` with an id, so that later attempts return what was added since."""
+        """Replace each `$` and `+` with an id so that later attempts return what was added since."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
         args[-len(ids) :] = map(format_id, ids)
         kinds[:] = map(EntriesAfter, ids)

@@ -81,7 +81,7 @@ from raftkv.server.core.session.session import Session
 #: Maximum number of requests in a slice, which is the part of a pipeline that runs before replies are sent.
 #: This bounds the memory for the replies.
 _SLICE_COUNT: Final = 64
-#: A slice ends after this time, so that `_run_backlog` can check whether the tick is overdue.
+#: A slice ends after this time so that `_run_backlog` can check whether the tick is overdue.
 _SLICE_NS: Final = 10_000_000
 
 #: After publishing this much, a client waits for its replies. Otherwise the queues would drop messages.
@@ -97,9 +97,9 @@ class Client:
     def __init__(
         self, context: ServerContext, session: Session, write: Callable[[bytes | None], None]
     ) -> None:
-        """`write` is `Connection.write`, and sends encoded replies.
+        """Create a client that sends its encoded replies with `write`, which is `Connection.write`.
 
-        It is called with None if there is nothing to send, but the connection may have to pause or close.
+        `write` gets None if there is nothing to send, but the connection may have to pause or close.
         """
         self._context = context
         self.session = session
@@ -224,7 +224,7 @@ class Client:
             self._defer()
 
     def maybe_abort_transaction(self, reply: Error) -> bool:
-        """Abort the open transaction, so that EXEC fails with `reply`.
+        """Abort the open transaction so that EXEC fails with `reply`.
 
         Return False if there is no transaction, or if EXEC has already started.
         """
@@ -296,7 +296,7 @@ class Client:
     # -- blocking and resuming --------------------------------------------------------------
 
     def _block(self, wait: Wait) -> None:
-        """Block the client, so that no further requests start until `resume` is called."""
+        """Block the client so that no further requests start until `resume` is called."""
         self.blocked_reason = wait.reason
         if wait.reason is not ORDER:
             # A task's read confirms the backlog like any other read. Its next wait, or a rejection, ends
@@ -308,7 +308,7 @@ class Client:
             self._context.watch(self.session.client_id, wait.until, self.resume)
 
     def _defer(self) -> None:
-        """Block the client until after the node's next tick, so that timers and other clients can run."""
+        """Block the client until after the node's next tick so that timers and other clients can run."""
         self.blocked_reason = NODE
         self._context.defer(self.session.client_id, self.resume)
         self._write(None)
@@ -357,9 +357,9 @@ class Client:
         self._is_running = False
 
     def _process(self, requests: list[list[bytes]], size_bytes: int) -> None:
-        """Start one slice of requests in order, batch by batch. Put the rest back into the backlog.
+        """Start `requests` in order for one time slice, and put the rest back into the backlog.
 
-        A slice ends when the client is blocked, or after `_SLICE_COUNT` requests or `_SLICE_NS`.
+        The time slice ends when the client blocks, or after `_SLICE_COUNT` requests or `_SLICE_NS`.
         `size_bytes` is an upper bound on the requests' size, or 0 if it is not known.
         """
         if len(requests) > _SLICE_COUNT:
@@ -474,7 +474,7 @@ class Client:
         """Start a batch of requests, with the extra steps for CLIENT PAUSE, MONITOR and CLIENT TRACKING.
 
         Return how many requests have started. `slice_count` counts the batch and the requests that are about
-        to start after it. A batch with keys to track waits until the client has no pending replies, so that
+        to start after it. A batch with keys to track waits until the client has no pending replies so that
         each invalidation is sent either before or after all replies of the batch.
         """
         context = self._context

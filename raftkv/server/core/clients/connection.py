@@ -78,7 +78,7 @@ class Connection(asyncio.Protocol):
         on_lost: Callable[[Connection], None],
         on_overdue: Callable[[], None],
     ) -> None:
-        """The callbacks report to the listener, which enforces the limits for all clients together.
+        """Create a connection. The callbacks let the listener enforce limits across all clients.
 
         `on_made` registers the connection, and returns False if there are too many. `on_lost` unregisters it.
         `on_overdue` is called when input arrives while the node's tick is overdue.
@@ -332,7 +332,7 @@ class Connection(asyncio.Protocol):
     def is_drained(self) -> bool:
         """True if closing is safe, because the kernel has sent the replies to all started requests.
 
-        An HTTP request closes itself after its response. It counts only if its command will never start.
+        An HTTP connection closes itself after responding, so it is drained only if its command never starts.
         """
         if self._transport is None or self.client.owes_replies:
             return False
@@ -508,7 +508,7 @@ class Connection(asyncio.Protocol):
             self._request_input(held_bytes, min(queue.missing_bytes, limit_bytes - held_bytes))
 
     def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
-        """Stop reading until the budget grants the next step of input, or an argument's `missing_bytes`."""
+        """Stop reading until the budget grants memory for more input, or for an argument's missing bytes."""
         needs_grant = held_bytes + missing_bytes > UNCOUNTED_BYTES_MAX
         is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < SMALL_BYTES_MAX)
         step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _STEP_BYTES, missing_bytes)

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 _ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
 _ERROR_KINDS_MAX: Final = 128
 
-#: Time since the last tick after which requests pause, so that the next tick can send heartbeats.
+#: Time since the last tick after which requests pause so that the next tick can send heartbeats.
 _TIME_SLICE_NS: Final = 20_000_000
 #: Maximum number of clients in MONITOR. Each one costs a write for every batch of requests.
 _MONITORS_MAX: Final = 16
@@ -128,7 +128,7 @@ class ServerContext:
         other_shards: OtherShards,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
-        """`client_ports` has each node's standalone, Sentinel and TLS ports, by node id."""
+        """Create the context. `client_ports` maps node ids to their standalone, Sentinel and TLS ports."""
         self.adopt(config)
         self.table = table
         self.group = group
@@ -354,7 +354,7 @@ class ServerContext:
     # -- scheduling -------------------------------------------------------------------------
 
     def is_overdue(self) -> bool:
-        """True if the node's periodic tick is overdue. Requests must then pause, so that the tick can run."""
+        """True if the node's periodic tick is overdue. Requests must then pause so that the tick can run."""
         return self.clock.now_ns() > self._slice_end_ns
 
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:

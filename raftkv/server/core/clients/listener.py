@@ -36,7 +36,7 @@ _CHECK_NS: Final = 1_000_000_000
 _SMALL_BUFFERS_BYTES: Final = 4096
 #: Time since the last tick at which the node stops reading from clients.
 _PAUSE_AFTER_NS: Final = 120_000_000
-#: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
+#: Minimum time for reading between two ticks so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 
 #: Memory used by an idle connection, without and with TLS.
@@ -151,7 +151,7 @@ class Clients:
         await asyncio.sleep(0)  # the transports call `connection_lost`
 
     def connect(self, transport: asyncio.Transport) -> Connection:
-        """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
+        """Create a standalone connection for an HTTP request. It is exempt from `clients_max`."""
         connection = Connection(
             self.context,
             next(self._ids),
@@ -315,7 +315,7 @@ class Clients:
     def _on_availability(self) -> None:
         """Handle a change in node availability by mimicking a Redis server that restarts and loads its data.
 
-        When the node becomes unavailable, all standalone connections are closed, so that clients behind
+        When the node becomes unavailable, all standalone connections are closed so that clients behind
         Sentinel or a proxy fail over to another node. New connections get -LOADING until the node recovers.
         """
         for connection in list(self._connections.values()):

@@ -42,7 +42,7 @@ class Lookup:
         self.known: Callable[[bytes], CommandSpec | None]
         #: Returns the spec that all requests share, or None: `common_command`, plus the user's ACL check.
         self.common: Callable[..., CommandSpec | None]
-        #: True if the client must authenticate first. Always True on the Sentinel port, so that its
+        #: True if the client must authenticate first. Always True on the Sentinel port so that its
         #: clients keep the limits for unauthenticated clients.
         self.is_locked = not session.is_authenticated or session.sentinel is not None
         #: True after `is_locked` has changed, until `take_lock_change`.

@@ -68,7 +68,7 @@ class _LateReplies:
     """The replies that one EXEC still needs from other nodes, such as those to PUBLISH."""
 
     missing_count: int = 0
-    #: True once all commands have run, so that the last of these replies must resume the task.
+    #: True once all commands have run, so the last of these replies must resume the task.
     is_awaited: bool = False
 
 
@@ -144,7 +144,7 @@ class Multi:
         return True
 
     def _is_out_of_memory(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if a request gets -OOM instead of being queued. If this node can't be sure, EXEC decides."""
+        """True if a request must get -OOM instead of being queued. If in doubt, EXEC checks later."""
         executor = self._context.executor
         is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
@@ -165,7 +165,7 @@ class Multi:
         self._lookup.update()
 
     def can_pipeline(self, queued: Queued) -> bool:
-        """True if EXEC can be pipelined as a single write, by `submit`. Otherwise `exec` runs it in steps."""
+        """True if the transaction can be submitted as one pipelined write, without needing a `Task`."""
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
         # Later requests must wait for an ACL change, because it may affect this client.
@@ -192,7 +192,7 @@ class Multi:
         )
 
     async def exec(self, queued: Queued) -> Reply:
-        """Run EXEC in several steps, and return its reply.
+        """Run an EXEC that cannot be pipelined, and return its reply.
 
         Check the permissions and the watched keys, run the data commands atomically, and finally run the
         LOCAL commands. Raises CommandError for a redirect, a revoked permission or an outage.

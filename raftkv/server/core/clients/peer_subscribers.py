@@ -81,7 +81,7 @@ class PeerSubscribers:
     def __init__(
         self, own: Subscriptions, links: Transport, loop: Loop, clock: Clock, bytes_max: int
     ) -> None:
-        """`bytes_max` limits the memory for the subscriptions of all peers together."""
+        """Set up the exchange. `bytes_max` limits the total memory for the peers' subscriptions."""
         self._own = own
         self._links = links
         self._loop = loop

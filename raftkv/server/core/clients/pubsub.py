@@ -139,7 +139,7 @@ class _Delivery:
 
 @dataclass(slots=True, eq=False)
 class PushBuffer:
-    """Buffers pub/sub output for one client, so that many messages share one socket write.
+    """Buffers pub/sub output for one client so that many messages share one socket write.
 
     It holds messages, and the "late" replies to PUBLISH and PUBSUB, which have waited for other nodes.
     """
@@ -268,7 +268,7 @@ class PubSub:
         push_buffers: dict[int, PushBuffer],
         subscribed_bytes_max: int,
     ) -> None:
-        """`push_buffers` has each client's buffer of outgoing messages, by client id.
+        """Set up pub/sub. `push_buffers` has each client's buffer of outgoing messages, by client id.
 
         The Sentinel ports share this dict, although they have their own channels.
         """
@@ -529,7 +529,7 @@ class PubSub:
 
     @contextmanager
     def holding(self, client_id: int) -> Iterator[None]:
-        """Hold back a client's messages during EXEC, so that they never precede its SUBSCRIBE reply."""
+        """Hold back a client's messages during EXEC so that they never precede its SUBSCRIBE reply."""
         push_buffer = self.push_buffers[client_id]
         push_buffer.release_pushes()
         push_buffer.is_held = not push_buffer.session.is_subscribed
@@ -729,7 +729,7 @@ class PubSub:
             self._incoming_bytes += size_bytes
 
     def _execute_incoming(self) -> None:
-        """Execute the next request of a peer. Send the receipt after the last one of a broadcast."""
+        """Run the next queued pub/sub request from a peer. Send a receipt once its broadcast is complete."""
         sender, requests, receipt, size_bytes = self._incoming[0]
         if requests:
             receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], _PEER))

@@ -37,7 +37,7 @@ class ReplyQueue:
     """
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
-        """`session` has the client's protocol version. `count_error` is called with every error reply."""
+        """Create a queue that uses the RESP version of `session`, and passes errors to `count_error`."""
         self._session = session
         self._count_error = count_error
         self._reply_bytes_max = int(session.node.settings.config.reply_bytes_max)

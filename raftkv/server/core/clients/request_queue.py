@@ -32,7 +32,7 @@ class RequestQueue:
     """
 
     def __init__(self, context: ServerContext, *, is_locked: bool) -> None:
-        """`is_locked` is True if the client must authenticate."""
+        """Create an empty queue. With `is_locked`, the size limits for unauthenticated clients apply."""
         self._context = context
         self.parser = self._make_parser(is_locked)
         #: Chunks that are not parsed yet.
@@ -42,7 +42,7 @@ class RequestQueue:
         self._unparsed_args_count = 0
         #: Parsed requests that have not started.
         self.backlog: deque[list[bytes]] = deque()
-        #: Upper bound on the memory used by the backlog and of the running read or `Task`. These come from
+        #: Upper bound on the memory used by the backlog and by the running read or `Task`. These come from
         #: the last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
         self._parsed_memory_bytes = 0
         self._has_failed = False
@@ -137,7 +137,7 @@ class RequestQueue:
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self) -> None:
-        """Recompute the memory estimate without the started requests, unless the backlog is too long."""
+        """Recompute the memory estimate from the waiting requests. Skipped if there are too many."""
         if len(self.backlog) <= _MEASURED_REQUESTS_MAX:
             self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 

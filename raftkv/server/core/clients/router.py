@@ -51,7 +51,7 @@ class ClusterTimer:
         self.since_ns = None
 
     def expire(self) -> None:
-        """Mark the time limit as exceeded, so that the requests behind a failed one do not wait again."""
+        """Force a timeout so that requests pipelined after a failed request do not wait again."""
         self.since_ns = -(1 << 62)
 
     def has_waited(self, limit_ms: int) -> bool:
@@ -247,7 +247,7 @@ class Router:
     def _maybe_make_pipeline_space(self) -> bool:
         """Return True if the client may add to a write queue that is nearly full.
 
-        The last part of the queue is reserved for clients without pending replies, so that pipelines can't
+        The last part of the queue is reserved for clients without pending replies so that pipelines can't
         starve them.
         """
         return not self._replies.pending or self._writes.maybe_make_space(for_pipeline=True)

@@ -110,7 +110,7 @@ class Task:
         on_step: Callable[[Wait | None], None],
         is_confirmed: Callable[[], bool],
     ) -> None:
-        """`answer` is called with the reply when a task ends.
+        """Create a client's task driver. `answer` is called with the reply when a task ends.
 
         `on_step` is called after each `resume`: with the task's next `Wait`, or with None if it has ended.
         `is_confirmed` returns `Client.is_confirmed`.
@@ -123,7 +123,7 @@ class Task:
         self._answer = answer
         self._on_step = on_step
         self._is_confirmed = is_confirmed
-        #: True during a blocking pop. The socket is still read then, so that no pop serves a closed client.
+        #: True during a blocking pop. The socket is still read then so that no pop serves a closed client.
         self.is_popping = False
         #: True while the task waits for the reply to a write.
         self.is_writing = False

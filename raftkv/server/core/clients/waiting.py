@@ -91,7 +91,7 @@ class BlockingCommands:
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
-        """`match_indexes` returns the log index that each replica has stored, or [] if unknown."""
+        """Create the registry. `match_indexes` returns each replica's last log index, or [] if unknown."""
         self._clock = clock
         self._match_indexes = match_indexes
         self._waiting: dict[int, _Waiting] = {}
@@ -183,7 +183,7 @@ class BlockingCommands:
             self.check(self._reached_now())
 
     def check(self, client_ids: list[int]) -> None:
-        """Let each of `client_ids` that is still blocked test now whether its command can finish."""
+        """Recheck the wake-up condition of each client in `client_ids` that is still blocked."""
         for client_id in client_ids:
             if (waiting := self._waiting.get(client_id)) is not None:
                 waiting.on_check()

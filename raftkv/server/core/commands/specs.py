@@ -192,7 +192,7 @@ def container(
 def join_commands(*specs: CommandSpec) -> tuple[CommandSpec, ...]:
     """Return the top-level commands among `specs`.
 
-    A subcommand such as `raft|shard` is added to its parent command instead, so that a feature can extend a
+    A subcommand such as `raft|shard` is added to its parent command instead so that a feature can extend a
     command that another feature declares.
     """
     added: defaultdict[bytes, list[CommandSpec]] = defaultdict(list)

@@ -208,8 +208,7 @@ class ServerSettings(RuntimeSettings):
     def check_stored(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
         """Check a change of the replicated settings from `before` to `after`.
 
-        Raises SettingRefused if this node can't use a value in `after`, unless it could not use the same
-        value before either.
+        Raises SettingRefused if the change introduces a value that this node cannot use.
         """
         _, ignored_before = self._with_stored(before)
         for name, reason in self._with_stored(after)[1].items():

@@ -383,7 +383,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def first_shard_addresses(self) -> list[tuple[str, int]]:
-        """The hosts and peer ports in `first_shard`. Raises ValueError."""
+        """The hosts and peer ports in `first_shard`. Raises ValueError if an address is invalid."""
         addresses = map(parse_address, self.first_shard.replace(",", " ").split())
         return [(host, peer_port) for host, _, peer_port in addresses]
 

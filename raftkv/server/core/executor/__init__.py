@@ -8,8 +8,8 @@ protocols through which the executor runs scripts. `script_calls` records them f
 and `used_keys` reports which keys are read on the other nodes.
 
 The group reaches the clients through `callbacks`. It sends the replies to writes, which `write_times`
-measures, and passes each confirmed `waiting_read` to `reads`, or in slices to `long_reads`. While the disk is
-slow, `prefetch` finds the rows that waiting commands will need.
+measures, and passes each confirmed `waiting_read` to `reads`. `long_reads` runs incremental reads such as
+KEYS. While the disk is slow, `prefetch` finds the rows that waiting commands will need.
 
 Invariants: only the leader runs write handlers, and followers store the resulting rows. The leader writes to
 its *uncommitted state*, which includes entries that are not committed yet. Reads use the *stored state*,

@@ -188,7 +188,7 @@ class Eviction:
         return ownership is not None and ownership.hides(row_key)
 
     def _used_ms(self, row_key: bytes) -> int:
-        """Return when the key stored at `row_key` was last used, in Unix milliseconds.
+        """Return the last access time of the key stored at `row_key`, in Unix milliseconds.
 
         Access times are kept only in the in-memory cache, so the result is 0 for a key that is not cached.
         """

@@ -192,9 +192,9 @@ class Executor:
 
     @property
     def log_time_ms(self) -> int:
-        """The timestamp of the last applied entry, in Unix milliseconds. Keys expire by this time.
+        """Cluster time: the timestamp of the last applied entry, in Unix milliseconds. It drives key expiry.
 
-        It goes backwards only when the log's clock is reset; see `LogClock`.
+        Only a clock reset moves it backward; see `LogClock`.
         """
         return self.applied.log_time_ms
 
@@ -303,7 +303,7 @@ class Executor:
         """Do one round of background cleanup in the log entry that is being built.
 
         This removes expired keys and hash fields, evicts keys above `maxmemory`, and deletes the rows of
-        deleted collections and migrated slots. Each step handles at most about `count_max` items.
+        deleted collections and migrated slots. Each of these jobs handles at most about `count_max` items.
         """
         keyspace = self._open_uncommitted()
         keyspace.is_writing = True
@@ -532,8 +532,8 @@ class Executor:
 
         Unless `touches` is set, only TOUCH updates the access time of keys (redis CLIENT NO-TOUCH).
 
-        Raises ExpiryPending if a key has expired by the reader's time `clock_ms`, but not yet by the time of
-        the last log entry. Raises RowStoreFailure if the disk fails.
+        Raises ExpiryPending if a key has expired by the reader's clock, `clock_ms`, but not yet by cluster
+        time. Raises RowStoreFailure if the disk fails.
         """
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.begin_read(db, clock_ms)
@@ -643,9 +643,9 @@ class Executor:
         )
 
     def digest(self) -> Sliced:
-        """Return a task that computes a checksum of all stored data in short time slices, for RAFT DIGEST.
+        """Return an incremental read that computes a checksum of all stored data, for RAFT DIGEST.
 
-        The task's reply is the checksum in hex, and the log index of the state that the checksum covers.
+        Its reply is the checksum in hex, and the log index of the state that the checksum covers.
         """
         return Sliced(_digest_reply(_compared_rows(self.keyspace.rows, b""), self.keyspace.index))
 

@@ -1,6 +1,6 @@
-"""Runs long reads, such as KEYS, in slices of a few milliseconds, so they don't block other requests.
+"""Runs slow reads such as KEYS incrementally, a few milliseconds at a time, between other requests.
 
-Each long read works on a snapshot that was taken when it began to run, so it sees no later write. Only
+Each read works on a snapshot that was taken when it started, so it does not see later writes. Only
 a few run at a time, because each one holds its partial result, and its snapshot keeps old write buffers in
 memory. A read pauses while the memory budget has no room for its result to grow.
 """
@@ -32,7 +32,7 @@ from raftkv.server.core.resp.replies import (
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of concurrent long reads. Further reads are queued.
+#: Maximum number of concurrent incremental reads. Further reads are queued.
 _BEGUN_MAX: Final = 4
 #: A read is canceled after running this long for a client that `may_be_disconnected`, as it could take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
@@ -59,10 +59,10 @@ class _LongRead:
 
 
 class LongReads:
-    """Schedules reads that take many time slices, such as KEYS. Each client has at most one."""
+    """Schedules incremental reads, such as KEYS. Each client has at most one."""
 
     def __init__(self, group: Group, budget: MemoryBudget, reply_bytes_max: int) -> None:
-        """`reply_bytes_max` limits each reply."""
+        """Create the scheduler. `reply_bytes_max` limits the size of each reply."""
         self._group = group
         self._clock = group.clock
         self._budget = budget
@@ -86,7 +86,7 @@ class LongReads:
         return len(self._begun) < _BEGUN_MAX and not self._queued
 
     def held_bytes(self, client_id: int) -> int:
-        """Return the memory used by the partial result of a client's long read. 0 if it has none."""
+        """Return the memory used by the partial result of a client's incremental read. 0 if it has none."""
         read = self._begun.get(client_id)
         return 0 if read is None else read.held_bytes
 
@@ -96,13 +96,13 @@ class LongReads:
         return "queued" if client_id in self._queued else "none"
 
     def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Schedule the long read `sliced`. `sink` gets the reply under the sequence number `seq`."""
+        """Schedule the incremental read `sliced`. `sink` gets the reply under the sequence number `seq`."""
         read = _LongRead(_steps(sliced, sink.session.protocol, self._reply_bytes_max), sink, seq, sliced)
         self._begun[sink.session.client_id] = read
         self._runnable.append(read)
 
     def enqueue(self, sink: ReplySink, begin: Callable[[], None]) -> None:
-        """Queue a read, and call `begin` when it may run. It must hold no result or view until then."""
+        """Queue a read, and call `begin` when it may run. Until then, it must hold no data or snapshot."""
         self._queued[sink.session.client_id] = sink, begin
 
     def forget(self, client_id: int) -> None:
@@ -150,7 +150,7 @@ class LongReads:
             begin()
 
     def run(self, slice_ms: int) -> None:
-        """Run one of the reads for a time slice. Raises RowStoreFailure."""
+        """Run the next read for about `slice_ms`. Raises RowStoreFailure if the disk fails."""
         if self._queued:
             self._admit()
         if not self._runnable:
@@ -180,7 +180,7 @@ class LongReads:
             self._end(read, _INTERNAL_ERROR)
 
     def _maybe_step(self, read: _LongRead) -> bool:
-        """Run one step of a read. Return False if it must pause until the budget grants more memory.
+        """Advance `read` to its next pause. Return False if it must wait for the budget to grant memory.
 
         Raises StopIteration, whose value is the reply, if the read has ended.
         """
@@ -196,9 +196,9 @@ class LongReads:
 
 
 def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> SlicedWork:
-    """Run the long read `sliced` to completion, yielding wherever it may pause, and return its reply.
+    """Run the incremental read `sliced` to completion, yielding wherever it may pause, and return its reply.
 
-    An array reply is also encoded as RESP in steps, because encoding a million items takes as long as
+    An array reply is also encoded as RESP in batches, because encoding a million items takes as long as
     computing them. `bytes_max` limits the encoded size.
     """
     counted_bytes = 0

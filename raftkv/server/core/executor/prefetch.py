@@ -1,4 +1,4 @@
-"""Finds the rows that waiting commands and entries will read, so that the `Loader` can load them first.
+"""Finds the rows that waiting commands and entries will read so that the `Loader` can load them first.
 
 The command table gives the keys of a command, but only the handler can determine which pages of a large
 collection it needs. The handler therefore gets a dry run on a scratch keyspace, which stops at the first row
@@ -98,7 +98,7 @@ class _RowsInMemory:
 
 
 class Prefetcher:
-    """Predicts which rows commands will read from disk, so that the `Loader` can load them in advance.
+    """Predicts which rows commands will read from disk so that the `Loader` can load them in advance.
 
     Each prediction is a `Search`: an iterator of row keys, which continues once the last row is loaded.
     """

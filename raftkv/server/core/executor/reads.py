@@ -200,7 +200,7 @@ class ReadRunner:
     def _maybe_keep(self, read: WaitingRead, size_bytes: int, position: int) -> bool:
         """Return True if the budget has room for the reply to the request at `position` in `read`.
 
-        Otherwise the reply must be dropped. If it is the first, the read runs again once there is room.
+        Otherwise the caller must drop the reply. If `position` is 0, the read is retried once memory is free.
         """
         if read.has_memory and not position:
             return True
@@ -208,10 +208,9 @@ class ReadRunner:
         return self._budget.maybe_grant_reply(read.sink.session.client_id, size_bytes, retry)
 
     def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
-        """Try to continue the request at `position` in `read` as a long read. Return True on success.
+        """Schedule `sliced`, the unfinished request at `position` in `read`. Return True if it was admitted.
 
-        Otherwise its partial result and its view must be dropped. If it is the first request, the read is
-        queued and retried later.
+        Otherwise the caller must drop `sliced`. If `position` is 0, the read is queued and retried later.
         """
         if self._long_reads.may_begin or (read.may_be_long and not position):
             self._long_reads.begin(sliced, read.sink, read.first_seq + position)
@@ -221,7 +220,7 @@ class ReadRunner:
         return False
 
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
-        """Retry a read without confirming it again, since any later state is also recent enough."""
+        """Retry a read without a new leadership check, since any later state is also recent enough."""
         read.has_memory = has_memory
         read.may_be_long = not has_memory
         read.avoids_bulk = True
@@ -236,7 +235,7 @@ class ReadRunner:
     ) -> Reply | Sliced:
         """Run one read request and return its reply, or reuse the reply to an identical request.
 
-        Arrays and maps are returned encoded, so that the caller knows their size. Raises ExpiryPending.
+        Arrays and maps are returned encoded so that the caller knows their size. Raises ExpiryPending.
         """
         is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()

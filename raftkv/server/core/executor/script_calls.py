@@ -48,7 +48,7 @@ class ReadKeys:
 
 
 class TrackedRead(NamedTuple):
-    """The side effect of an `Answer` that carries `ReadKeys` to the caller's node.
+    """The keys that a script read, sent with its reply to the client's node for CLIENT TRACKING.
 
     In the log it is an array that starts with a number, whereas a `Publication` starts with bytes.
     """

@@ -1,4 +1,4 @@
-"""Reports locally read keys to the other nodes, so that the LRU policies do not evict them.
+"""Reports locally read keys to the other nodes so that the LRU policies do not evict them.
 
 The leader needs the reports to choose keys, and followers need them after a failover: hot keys are often the
 least recently written, so a new leader would otherwise evict them first. Reports are sampled and may be lost,
@@ -39,7 +39,7 @@ class UsedKeysReport(msgspec.Struct, array_like=True, tag=3):
 
 
 class UsedKeys:
-    """Exchanges samples of recently read keys with the other nodes, so that LRU eviction spares them."""
+    """Exchanges samples of recently read keys with the other nodes so that LRU eviction spares them."""
 
     def __init__(self, settings: ServerSettings, executor: Executor, group: Group) -> None:
         self._settings = settings
@@ -84,7 +84,7 @@ class UsedKeys:
                 self._due_ns = now_ns + _INTERVAL_NS
 
     def on_report(self, _sender: int, report: UsedKeysReport) -> None:
-        """Mark the keys that a peer has read as recently used, so that LRU eviction spares them."""
+        """Mark the keys that a peer has read as recently used so that LRU eviction spares them."""
         clock_ms = self._group.now_ms()
         for db, key in report.keys:
             self._executor.begin_read(db, clock_ms).record_of(key)

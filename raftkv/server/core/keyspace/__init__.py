@@ -9,6 +9,6 @@ collections that a script is using.
 `watch` and `events` report changes, for WATCH and for keyspace notifications. `sizes` measures the data for
 `maxmemory`. `slots` computes hash slots, and `ownership` tracks which slots a shard serves.
 
-Invariants: a key's row, its expiry rows and the counters change in the same log entry. Keys expire by the
-*log time*, the timestamp of the last entry, so all nodes agree on which keys exist.
+Invariants: a key's row, its expiry rows and the counters change in the same log entry. Keys expire by
+*cluster time*, the timestamp of the last entry, so all nodes agree on which keys exist.
 """

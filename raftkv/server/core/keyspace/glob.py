@@ -53,7 +53,7 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
     """Translate a glob `pattern` into regular expression source.
 
-    To compile the result without DOTALL, pass a newline as `stop`, so that `*` never matches a newline.
+    To compile the result without DOTALL, pass a newline as `stop` so that `*` never matches a newline.
 
     Raises CommandError if the pattern is too long.
     """

@@ -16,7 +16,7 @@ from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
 #: A scan yields one placeholder per this many bytes of keys that do not match the prefix. Each skipped row is
-#: charged an extra `_SKIPPED_ROW_BYTES`, so that a read step ends after a few hundred rows.
+#: charged an extra `_SKIPPED_ROW_BYTES` so that a read step ends after a few hundred rows.
 _SKIPPED_BYTES_MAX: Final = 128 << 10
 _SKIPPED_ROW_BYTES: Final = 4 << 10
 #: RANDOMKEY stops looking ahead at a row above this size, to bound its memory.
@@ -69,7 +69,7 @@ class KeyScans:
     def all_keys(self) -> Iterator[Found]:
         """Iterate over (key, type, size) for all keys in storage order, using a snapshot taken now.
 
-        Expired keys are included as ABSENT, because time-sliced callers must account for every row.
+        Expired keys are included as ABSENT because callers count rows to decide when to pause.
         """
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 

@@ -23,7 +23,7 @@ KeyListener = Callable[[int, bytes, bool], None]
 
 #: Memory overhead of a key that a client watches or blocks on, excluding its name.
 KEY_BYTES: Final = 700
-#: Each client may use this much even at the memory limit, so that one client cannot starve the others.
+#: Each client may use this much even at the memory limit so that one client cannot starve the others.
 _RESERVED_BYTES: Final = 4 << 10
 #: If one commit changes more keys than this, all keys are treated as changed.
 _CHANGED_COUNT_MAX: Final = 32_768
@@ -181,8 +181,8 @@ class KeyListeners:
         """Find the keys to invalidate in client-side caches after `changes` were applied.
 
         Return the set of keys, or None for all keys, and True if expiry is among the causes. The set includes
-        keys that expired since `before_ms`, the log time before the changes, and hashes with expired fields,
-        because reads treat expired data as missing even before a later log entry deletes it.
+        keys that expired since `before_ms`, the cluster time before the changes, and hashes with expired
+        fields, because reads treat expired data as missing even before a later log entry deletes it.
         """
         keys = set()
         now_ms = keyspace.expiry_cutoff_ms
@@ -245,14 +245,14 @@ class Guard(Struct, array_like=True):
     key: bytes
     #: 0 if the key does not exist.
     version: int
-    #: The log time if the key is a hash with expired fields, else 0. The version changes only on removal.
+    #: The cluster time if the key is a hash with expired fields, else 0. The version changes only on removal.
     fields_expired_ms: int = 0
 
 
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     """Return the state of `key` in the selected database, as WATCH and EXEC compare it.
 
-    Raises ExpiryPending.
+    Raises ExpiryPending if the key has expired by this node's clock, but not yet by cluster time.
     """
     guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
     if record := keyspace.peek(key):
@@ -299,7 +299,7 @@ class Watch:
         self.is_broken = False
 
     def add(self, keyspace: Keyspace, key: bytes) -> None:
-        """Watch a key of the selected database. Raises ExpiryPending."""
+        """Watch a key in the selected database. Raises ExpiryPending in the same case as `Keyspace.find`."""
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)
             self._listeners.count_watched(len(self.guards) - 1, len(self.guards))

@@ -3,7 +3,7 @@
 An invalidation is sent when the change is committed, so it precedes all replies that show the change. That
 alone is not enough: it could overtake a reply with the old value, which the client would then cache forever.
 
-1. A long read takes its view of a key, or a transaction reads the key.
+1. An incremental read takes its snapshot of a key, or a transaction reads the key.
 2. The key changes, and the invalidation is sent.
 3. The reply is sent.
 
@@ -118,7 +118,7 @@ class TrackedKeys:
         *,
         bytes_max: int,
     ) -> None:
-        """`send` delivers an invalidation to a client: an encoded array of keys, or None for all keys.
+        """Set up tracking. `send` delivers an invalidation: an encoded array of keys, or None for all keys.
 
         `take_sole_writer` is used for NOLOOP. It returns the id of the client that caused all changes since
         its last call, or 0 if in doubt. `script_reads` returns the keys that each client's scripts have read

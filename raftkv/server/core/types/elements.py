@@ -27,7 +27,7 @@ from raftkv.server.core.types.collections import (
     SortedSet,
 )
 
-#: `Keyspace.work` after which the bulk functions stop, so that the log entry can be completed.
+#: `Keyspace.work` after which the bulk functions stop so that the log entry can be completed.
 _WORK_MAX: Final = 1 << 20
 _NEW: Final = bytes((LISTPACK,))
 

@@ -1,4 +1,4 @@
-"""Tracks the messages that producers added to a stream, so that XADD IDMP can deduplicate retries.
+"""Tracks the messages that producers added to a stream so that XADD IDMP can deduplicate retries.
 
 Each message has three elements in the stream's `messages` tree:
 
@@ -27,7 +27,7 @@ _REMOVED_MAX: Final = 4
 
 
 class Producers:
-    """The idempotent IDs that one stream retains for each producer, so that XADD IDMP can detect a retry.
+    """The idempotent IDs that one stream retains for each producer so that XADD IDMP can detect a retry.
 
     Expiry is evaluated at `now_ms`. After a change, the caller must save the stream.
     """

@@ -206,7 +206,7 @@ class Stream(List):
     def append(self, entries: list[bytes]) -> None:
         """Append the encoded `entries`.
 
-        Their ids must be ascending, and greater than the stream's last id. They are buffered, so that
+        Their ids must be ascending, and greater than the stream's last id. They are buffered so that
         consecutive XADDs encode the last page once. Call `flush` before reading or removing entries.
         """
         self._pushed += entries
@@ -392,7 +392,7 @@ class Stream(List):
             self.owned.put(delivery.consumer_tag + entry_id)
 
     def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
-        """Mark an entry as pending without an owner, so that any consumer can claim it immediately."""
+        """Mark an entry as pending without an owner so that any consumer can claim it immediately."""
         self.deliver(group, entry_id, Delivery(b"", group.unassigned.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:

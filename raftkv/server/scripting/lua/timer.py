@@ -76,7 +76,7 @@ class ScriptTimer:
     def check(self) -> None:
         """Raise ScriptTimedOut if the running script has exceeded `work_ms_max` or `script_ms_max`.
 
-        `script_ms_max` counts CPU time, so that a short script does not fail on an overloaded machine.
+        `script_ms_max` counts CPU time so that a short script does not fail on an overloaded machine.
         """
         if monotonic_ns() < self._next_check_ns or not self._is_running:
             return

@@ -4,5 +4,5 @@ Start with `cluster`, which presents the Raft groups as a Redis Cluster, even if
 `topology` looks up shards and nodes, `migration` has the slot migration subcommands, and `unsupported` has
 the rejected subcommands. `shard` handles requests from `raftkv shard`.
 
-No handler changes a slot table itself: each change is a step that goes through the shard's Raft log.
+Handlers never change a slot table directly: each change goes through the shard's Raft log.
 """

@@ -142,7 +142,7 @@ def role_name(role: Role) -> str:
 
 
 def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Handle CLUSTER SLOTS: return each slot range with its nodes, master first. Raises CommandError."""
+    """Handle CLUSTER SLOTS: return each slot range with its nodes, master first."""
     is_tls = session.connection.is_tls
     serving = []
     for shard in known_shards(shards, session):
@@ -179,7 +179,7 @@ def _zone_field(node: ShardNode) -> dict[bytes, Reply]:
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Handle CLUSTER SHARDS: return each shard with its slots and nodes. Raises CommandError."""
+    """Handle CLUSTER SHARDS: return each shard with its slots and nodes."""
     return [
         {
             b"slots": [slot for first, end in shard.slots for slot in (first, end - 1)],
@@ -210,7 +210,7 @@ def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Re
 
 
 def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Handle CLUSTER NODES: return one line for each node of every shard. Raises CommandError."""
+    """Handle CLUSTER NODES: return one line for each node of every shard."""
     if session.node.keyspace.ownership is not None and shards.map.is_removed:
         return Error(f"ERR {removed_text(shards.map.own_number)}")
     status = session.node.status()
@@ -259,7 +259,7 @@ def _node_lines(
 
 
 def on_info(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Handle CLUSTER INFO: return the cluster and Raft state. Raises CommandError.
+    """Handle CLUSTER INFO: return the cluster and Raft state.
 
     The `cluster_raft_*` fields use the names planned for Valkey.
     """

@@ -133,7 +133,7 @@ async def on_cancelslotmigrations(shards: Shards, session: Session, _args: list[
 
 
 def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Handle CLUSTER GETSLOTMIGRATIONS: list this shard's slot migrations. Raises CommandError.
+    """Handle CLUSTER GETSLOTMIGRATIONS: list this shard's slot migrations.
 
     Current and recent outgoing migrations come first, from newest to oldest, followed by the incoming one.
     """
@@ -173,7 +173,7 @@ def _table_of(shards: Shards) -> SlotTable:
 
 
 def _shard_of(shards: Shards, session: Session, name: bytes) -> int:
-    """Return the number of the shard that has a node with this name. Raises CommandError."""
+    """Return the shard number of the node called `name`. Raises CommandError if the node is unknown."""
     return member_named(shards, session, name)[0].number
 
 

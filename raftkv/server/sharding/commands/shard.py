@@ -116,7 +116,7 @@ def _read_move(words: list[bytes]) -> Start:
 
 
 def read_ranges(words: list[bytes]) -> SlotRanges:
-    """Parse inclusive `first last` slot pairs into half-open ranges. Raises CommandError."""
+    """Parse inclusive `first last` slot pairs into half-open ranges. Raises CommandError if invalid."""
     slots = list(map(read_slot, words))
     if not slots or len(slots) % 2:
         raise CommandError(SYNTAX_ERROR)
@@ -159,7 +159,7 @@ async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     """Handle RAFT SHARDS: return this node's view of all shards as JSON.
 
-    It is separate from RAFT SHARD, so that ACL rules can allow reading without allowing changes.
+    It is separate from RAFT SHARD so that ACL rules can allow reading without allowing changes.
     """
     if session.node.is_corrupt:
         return TABLE_CORRUPT

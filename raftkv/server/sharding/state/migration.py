@@ -68,7 +68,7 @@ INIT_IN_IMPORT: Final = Error("ERR an import is in progress; finish or abort it 
 
 
 class Create(Struct, array_like=True, tag=True):
-    """The step that makes a Raft group a shard, by creating its slot table.
+    """The internal write that makes a Raft group a shard by creating its slot table.
 
     Shard 1 starts with all slots and keeps its keys. The other shards start empty.
     """
@@ -97,7 +97,7 @@ class CopyList(Struct, array_like=True, tag=True):
 
 
 class BeginRemoval(Struct, array_like=True, tag=True):
-    """On shard 1: marks shard `number` as leaving, so that it receives no more slots."""
+    """On shard 1: marks shard `number` as leaving so that it receives no more slots."""
 
     number: int
 
@@ -151,7 +151,7 @@ class Finish(Struct, array_like=True, tag=True):
     """On the source shard: ends a slot migration after the target has confirmed that it owns the slots."""
 
     move: Move
-    #: The step's log entry must have a later log time than this; see `finish`.
+    #: The step's log entry must have a later cluster time than this; see `finish`.
     time_ms: int = 0
 
 
@@ -200,7 +200,7 @@ class Receipt(Struct, array_like=True):
     #: sending or purging these slots.
     state: Literal["copying", "busy", "done"]
     position: CopyPosition | None = None
-    #: With "done": a log time on the target by which the slots had arrived.
+    #: With "done": a cluster time on the target by which the slots had arrived.
     time_ms: int = 0
 
 
@@ -384,7 +384,7 @@ def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
 def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
     """On the source shard, cancel the migration `move`. Return an error if its slots are already released.
 
-    The slots keep the new epoch, so that no later migration accepts a delayed message from this one.
+    The slots keep the new epoch so that no later migration accepts a delayed message from this one.
     """
     if table.outgoing is not None and table.outgoing.move == move:
         if table.outgoing.is_released:  # the target may already be serving the slots
@@ -394,9 +394,9 @@ def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Rep
 
 
 def finish(keyspace: Keyspace, table: SlotTable, move: Move, arrived_ms: int) -> Reply:
-    """On the source shard, end the migration `move`, which reached the target by log time `arrived_ms`.
+    """On the source shard, end the migration `move`, which reached the target by cluster time `arrived_ms`.
 
-    Return TRYAGAIN unless this entry has a later time. Otherwise a restore could lose the slots:
+    Return TRYAGAIN until this shard's time passes `arrived_ms`. Otherwise a restore could lose the slots:
 
     1. The target's clock is ahead. It logs the last chunk at 10:00:02.
     2. The source finishes at 10:00:00, and purges the rows.

@@ -8,8 +8,8 @@ migration would separate it from its pages, so migrations are blocked until data
 new strays can appear, because a shard rejects cross-slot RENAME. Each stray is relocated online:
 
 1. `Keyspace.mirror` is set. From then on, every page write is mirrored to the key's slot.
-2. The pages are copied, in as many steps as it takes.
-3. One step points the key to the copy, and passes the old pages to lazy free. If the collection is gone by
+2. The pages are copied in batches.
+3. One write points the key to the copy, and passes the old pages to lazy free. If the collection is gone by
    then, the copy is deleted instead.
 
 The pages of deleted collections need no relocation, because they are in the slot of their `lazy free` row.
@@ -167,7 +167,7 @@ class _Step:
         keyspace.set_mirror(None)
 
     def _copy_pages(self, old_prefix: bytes, new_prefix: bytes) -> bool:
-        """Copy a collection's pages from `old_prefix` to `new_prefix`, within this step's work budget.
+        """Copy the next batch of a collection's pages from `old_prefix` to `new_prefix`.
 
         Return True if all pages are copied.
         """
@@ -182,7 +182,7 @@ class _Step:
         return True
 
     def _delete_pages(self, prefix: bytes) -> bool:
-        """Delete the pages under `prefix`, within this step's work budget. Return True if none are left."""
+        """Delete the next batch of pages under `prefix`. Return True if none are left."""
         state = self._state
         for row_key, row in self._rows_of(prefix, state.deleted_number, _NUMBER_MAX):
             state.deleted_number = int.from_bytes(row_key[-8:], signed=True)

@@ -22,7 +22,7 @@ from raftkv.server.sharding.state.table import Claim, ShardList, SlotTable, newe
 
 
 def with_leaving(shard_list: ShardList, number: int) -> ShardList:
-    """Return `shard_list` with shard `number` marked as leaving, so that no more slots move to it.
+    """Return `shard_list` with shard `number` marked as leaving so that no more slots move to it.
 
     Raises CommandError for shard 1 and for an unknown shard.
     """

@@ -8,14 +8,14 @@ All other shards are *running*: they continue to serve and migrate slots during 
 
 A repair has four steps:
 
-1. `Survey`: read every shard's view of the slot owners and the other shards.
+1. `Survey`: every shard reports its state, including its view of the slot owners and the other shards.
 2. `Fence`: every shard commits a shard list with the new group ids. From then on it rejects migration
    messages from the old groups, so an old group that is still running can neither send nor receive slots.
 3. `Survey` again, because a slot may have moved just before step 2.
-4. `Settle`: each restored shard stores the slot owners computed from the surveys, and serves its slots.
+4. `Settle`: each restored shard stores the slot owners computed from these reports, and serves its slots.
 
-`next_steps` plans from the surveys alone, so a repair can be interrupted at any point, and any step may be
-duplicated or delayed. `docs/internals/migration_model.py` models this protocol.
+`next_steps` plans from the reported state alone, so a repair can be interrupted at any point, and any step
+may be duplicated or delayed. `docs/internals/migration_model.py` models this protocol.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Fence(Struct, tag=True):
 class Settle(Struct, tag=True):
     """The last repair step: sets all slot owners on a restored shard, and returns it to service."""
 
-    #: The ids of the surveyed groups, by shard number.
+    #: The ids of the Raft groups that take part in the repair, by shard number.
     cluster_ids: dict[int, bytes]
     claims: tuple[Claim, ...]
     #: Replaces the users and cluster settings.
@@ -130,7 +130,8 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
     """Plan the next steps of a repair, as (shard number, step) in order. Empty if no shard needs repair.
 
     `surveys` has the state of every shard, as returned by `classified`. After a failed step, and after the
-    last step, the caller must survey the shards again. Raises RepairRefused.
+    last step, the caller must fetch these states again. Raises RepairRefused if the shards do not form one
+    repairable cluster.
     """
     shard_list = new_list(surveys)
     cluster_ids = _ids_in(shard_list)
@@ -141,7 +142,7 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
         settle = Settle(cluster_ids, new_claims(surveys))
         return [(number, settle) for number in restored]
     # Fence restored shards first: an empty group that copied the list from shard 1 would look like a running
-    # shard. Fence shard 1 next, so that no other running shard stores a list that shard 1 rejects.
+    # shard. Fence shard 1 next so that no other running shard stores a list that shard 1 rejects.
     running = [each.group.number for each in surveys if not each.is_restored]
     return [(number, Fence(shard_list, number in restored)) for number in (*restored, *running)]
 
@@ -149,9 +150,9 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
 def known_shards(surveys: Sequence[Survey]) -> ShardList:
     """Determine which shards the cluster has, from each shard's copy of the shard list.
 
-    `surveys` has the state of each shard, sorted by number. Shard 1 maintains the list, so its copy is
-    returned unless shard 1 itself needs repair. Otherwise all copies are merged. Where they disagree, an
-    intact shard's copy wins over a restored shard's, and then the newer copy wins.
+    `surveys` has the state of each shard, sorted by number. Normally shard 1's copy is returned. If shard 1
+    itself needs repair, all copies are merged. Where they disagree, an intact shard's copy wins over a
+    restored shard's, and then the newer copy wins.
     """
     running = [each.table for each in surveys if not each.is_restored]
     if running and running[0].shard == FIRST_SHARD:
@@ -170,9 +171,9 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Build the shard list that a repair installs, which consists of the surveyed Raft groups.
+    """Build the cluster's new shard list for a repair. `surveys` has the state that each shard reported.
 
-    Its revision is higher than any revision that these groups have stored.
+    The list names the Raft groups that reported, and has a higher revision than any list they have stored.
 
     Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
     """
@@ -261,7 +262,7 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
 def _open_moves(
     running: list[SlotTable], restored: Container[int], all_claims: list[Claim]
 ) -> tuple[list[Claim], dict[tuple[int, int], int]]:
-    """For a repair, find the unfinished migrations that had in fact arrived before their target was restored.
+    """Determine which unfinished slot migrations had already delivered their slots to a restored target.
 
     `running` are the slot tables of the intact shards, whose outgoing migrations are checked. `restored` are
     the numbers of the restored shards, and `all_claims` are all known slot ownership records.
@@ -287,7 +288,7 @@ def _open_moves(
 def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
-    Return its number, or None if no shard has them. An intact shard is preferred, so that a restore does not
+    Return its number, or None if no shard has them. An intact shard is preferred so that a restore does not
     bring back a deleted user or an old password. The last resorts are a pre-sharding backup, which has the
     oldest users, and a duplicate shard 1 created by mistake, which never had them.
     """
@@ -377,7 +378,7 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
     elif group.number == FIRST_SHARD:
         # Without a table, the shard accepts no writes, so any keys are from a pre-sharding backup.
         owned = ALL_SLOTS if keyspace.counts_by_db() else ()
-        epoch = 1 if owned else 0  # an empty group gets the lowest epoch, so that other claims win
+        epoch = 1 if owned else 0  # an empty group gets the lowest epoch so that other claims win
         table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, epoch, FIRST_SHARD),))
     else:
         return try_again("the shard has no slot table yet; check its leader's log")
@@ -403,7 +404,7 @@ REPAIR_COMMAND: Final = CommandSpec(
 
 
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
-    """Store the shard list of a repair, so that this shard rejects messages from replaced Raft groups.
+    """Store the shard list of a repair so that this shard rejects messages from replaced Raft groups.
 
     Nothing changes if the stored list is at least as new. Return True if the shard now has the list of
     `step`.
@@ -426,7 +427,7 @@ def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
     Return 1, or 0 if the step is stale, or TRYAGAIN while the shard is cleaning up. The rows of slots that
     now belong to other shards are purged later.
     """
-    if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored since the surveys
+    if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored in the meantime
         return 0
     if read_relocation(keyspace) is not None:  # the purge would delete the pages of renamed collections
         return try_again("the shard is still completing `raftkv shard init`")

@@ -24,7 +24,7 @@ class StoredShard:
     """
 
     def __init__(self, settings: ServerSettings, group_id: bytes) -> None:
-        """`group_id` is the cluster id of this node's Raft group."""
+        """Create the accessor for this node's Raft group, whose cluster id is `group_id`."""
         self._settings = settings
         self._group_id = group_id
         self._purge = Purge()

@@ -213,7 +213,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
     copied: SharedVersion | None = None
     #: Why the shard stopped itself as stale, replaced or a duplicate. A repair resets it to None.
     stop: Stop | None = None
-    #: The log time until which shard 1 may turn out to be a duplicate. 0 once it has listed another shard.
+    #: The cluster time until which shard 1 may prove to be a duplicate. 0 once it has listed another shard.
     new_until_ms: int = 0
 
     @property
@@ -260,7 +260,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
 def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
     """Return the slot ownership records from all `tables`, as one list without duplicates.
 
-    A shard's claims to its own slots come last, so that they win a tie in `newest_claims`. Only migrations
+    A shard's claims to its own slots come last so that they win a tie in `newest_claims`. Only migrations
     from a stale shard can cause a tie.
     """
     found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]

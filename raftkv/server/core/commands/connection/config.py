@@ -125,7 +125,7 @@ def on_raft_config(session: Session, args: list[bytes]) -> Reply:
     """RAFT CONFIG: show where each setting's value comes from, reset it, or override it on this node.
 
     RAFT CONFIG [GET pattern ...]        ->  name, scope, value and source of each setting
-    RAFT CONFIG RESET name ...           ->  deletes the cluster-wide values, so that each node uses its own
+    RAFT CONFIG RESET name ...           ->  deletes the cluster-wide values so that each node uses its own
     RAFT CONFIG LOCAL name value ...     ->  like CONFIG SET, but only on this node, so it needs no leader
     """
     word = args[2].lower() if args[3:] else b""

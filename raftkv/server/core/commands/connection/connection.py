@@ -235,7 +235,7 @@ def on_readonly(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_readwrite(session: Session, _args: list[bytes]) -> Reply:
-    """READWRITE: undo READONLY, so that followers redirect this connection's reads to the leader."""
+    """READWRITE: undo READONLY so that followers redirect this connection's reads to the leader."""
     session.is_readonly = False
     return OK
 

@@ -127,7 +127,7 @@ def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """BITPOS: find the first 0 or 1 bit. Without an end, a search for 0 can find the bit after the string."""
+    """BITPOS: find the first 0 or 1 bit. If no end is given, the string is treated as zero-padded."""
     if (bit := integer_of(args[2])) not in (0, 1):
         return Error("ERR The bit argument must be 1 or 0.")
     if len(args) > 6:

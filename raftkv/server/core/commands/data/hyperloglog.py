@@ -64,7 +64,7 @@ _TOP_BITS: Final = int.from_bytes(b"\x80" * _REGISTERS)
 
 #: Cost of merging one HyperLogLog, in units of `Keyspace.work`.
 _MERGE_WORK: Final = 64 << 10
-#: With more keys or bytes than this, PFCOUNT runs in steps on a snapshot, so that other commands can run.
+#: Beyond this many keys or bytes, PFCOUNT reads a snapshot incrementally so that other commands can run.
 _KEYS_AT_ONCE_MAX: Final = 64
 _BYTES_AT_ONCE_MAX: Final = 64 << 10
 #: Number of cached estimates. Each keeps its inputs in memory: usually 12 KB, at most the limit above.

@@ -40,17 +40,14 @@ def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -
 
 
 def count_present(found: Iterator[Found]) -> Sliced:
-    """Return a task that counts the existing keys among the lookup results `found`.
-
-    The task runs in short time slices, so other commands can run in between. Its reply is the count.
-    """
+    """Return an incremental read that counts the existing keys among the lookup results `found`."""
     return in_slices(found, lambda some: [sum([kind != ABSENT for _, kind, _ in some])], sum)
 
 
 def on_touch(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """TOUCH: like EXISTS, but also update the keys' access times on this node (see OBJECT IDLETIME).
 
-    Access times are not updated if there are so many keys that the read takes several time slices.
+    Access times are not updated if there are so many keys that they must be read in batches.
     """
     return on_exists(keyspace, args, touches=True)
 
@@ -277,7 +274,7 @@ def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _check_flush_options(args: list[bytes]) -> None:
-    """Validate the optional ASYNC or SYNC argument of FLUSHALL and FLUSHDB. Raises CommandError.
+    """Raise CommandError if FLUSHALL or FLUSHDB has arguments other than a single ASYNC or SYNC.
 
     The option has no effect: disk space is always reclaimed in the background.
     """

@@ -41,7 +41,7 @@ _RANK_ZERO: Final = Error(
 
 
 def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bool = True) -> Reply:
-    """LPUSH, RPUSH, LPUSHX, RPUSHX: push items and return the new length. The X forms unset `creates`."""
+    """LPUSH, RPUSH: push items and return the new length. `creates` is False for LPUSHX and RPUSHX."""
     if not creates and find_collection(List, keyspace, args[1]) is None:
         return 0
     return push_items(is_left, keyspace, args[1], args[2:])

@@ -1,4 +1,4 @@
-"""ONCE key seconds command [argument ...]: makes a write idempotent, so that a client can safely retry it.
+"""ONCE key seconds command [argument ...]: makes a write idempotent so that a client can safely retry it.
 
 The reply is stored under `key` in the same log entry as the write, so either both survive a failure or
 neither does. A retry finds this record and returns the stored reply. The record is an ordinary string with an

@@ -52,7 +52,7 @@ _INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """KEYS: list matching keys. Only one slot is read for a literal name or a hash tag before wildcards."""
+    """KEYS: list the matching keys. If the pattern determines the hash slot, only that slot is scanned."""
     prefix = literal_prefix(args[1])
     scans = keyspace.scans(prefix)
     slot = slot_of(prefix)
@@ -194,10 +194,10 @@ def _search(
     reply_of: Callable[[list[bytes]], Reply],
     on_step: Callable[[list[bytes]], None] = lambda _keys: None,
 ) -> Sliced:
-    """Return a task that lists the keys in `found` that match the glob `pattern` and have a type in `kinds`.
+    """Return an incremental read of the keys in `found` that match `pattern` and have a type in `kinds`.
 
-    The task runs in short steps, so other commands can run in between. `on_step` gets the matching keys of
-    each step. `reply_of` builds the reply from all matching keys.
+    Keys are processed in batches, and other commands can run in between. `on_step` gets the matching keys of
+    each batch. `reply_of` builds the reply from all matching keys.
     """
     matches = compile_glob(pattern).fullmatch
     work_of = matching_work(pattern)

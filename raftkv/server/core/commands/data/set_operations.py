@@ -1,4 +1,4 @@
-"""Computes unions, intersections and differences of sets and sorted sets in steps, and stores results."""
+"""Incrementally computes and stores unions, intersections and differences of sets and sorted sets."""
 
 from __future__ import annotations
 

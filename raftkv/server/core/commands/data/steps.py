@@ -62,10 +62,10 @@ NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
 def in_steps(keyspace: Keyspace, steps: Steps) -> Reply | Sliced:
-    """Start the read generator `steps`, and return its reply if it ends within one step's work budget.
+    """Start the read generator `steps`, and return its reply if it finishes within `WORK_PER_STEP`.
 
-    Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. During the
-    first step, CommandError and WrongType are raised. In later steps they become the reply.
+    Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. CommandError
+    and WrongType propagate until the read first pauses. After that, they become the reply.
     """
     try:
         _step(keyspace, steps)
@@ -94,7 +94,7 @@ def _continue_read(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], byt
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
-    """Advance the read generator `steps` until one step's work budget is spent.
+    """Advance the read generator `steps` until it has done `WORK_PER_STEP` units of work.
 
     Raises StopIteration, whose value is the reply, if the read ends first.
     """
@@ -109,7 +109,7 @@ def read_pages(
 ) -> Reply | Sliced:
     """Collect the items of all `pages` in one list, and return `reply_of(items)`.
 
-    If that takes more than one step, return a `Sliced` that finishes the read later; see `in_steps`. Raises
+    If that takes too long, return a `Sliced` that finishes the read incrementally; see `in_steps`. Raises
     CommandError or TooLarge if the items need too much memory.
     """
 

@@ -164,7 +164,7 @@ class StreamRead:
 
 
 def parse_stream_read(args: list[bytes]) -> StreamRead:
-    """Parse XREAD or XREADGROUP. Raises CommandError."""
+    """Parse XREAD or XREADGROUP. Raises CommandError if the arguments are invalid."""
     read = StreamRead()
     is_of_group = args[0].lower() == b"xreadgroup"
     position = 1
@@ -231,7 +231,7 @@ class EntriesForGroup:
 
     name: bytes
     idle_ms_min: int | None
-    #: Returns the leader's time, because the log time does not advance while there are no writes.
+    #: Returns the leader's time, because cluster time does not advance while there are no writes.
     now_ms: Callable[[], int]
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
@@ -249,7 +249,7 @@ class EntriesForGroup:
         return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
     def claimable_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
-        """Return when the next pending entry becomes claimable. None if only a write can unblock the client.
+        """Return the time at which the next pending entry becomes claimable, or None if none will.
 
         Call this only if nothing is `available`, which implies that the group exists.
         """
@@ -431,7 +431,7 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xnack(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """XNACK (since Redis 8.8): release pending entries, so that other consumers can claim them.
+    """XNACK (since Redis 8.8): release pending entries so that other consumers can claim them.
 
     SILENT lowers an entry's delivery count by one, FAIL keeps the count, and FATAL sets it to the maximum.
     """
@@ -591,7 +591,7 @@ def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, i
 
 
 def _possible_read_count(keyspace: Keyspace, stream: Stream, read_count: int | None) -> int | None:
-    """Limit ENTRIESREAD to the number of entries that were ever added, so that the lag is not negative.
+    """Limit ENTRIESREAD to the number of entries that were ever added so that the lag is not negative.
 
     During an import the value is kept as is, because the source server may not apply this limit.
     """

@@ -136,7 +136,7 @@ def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """XINFO STREAM: describe a stream. There is no radix tree, so those fields estimate the page count."""
+    """XINFO STREAM: describe a stream. The radix-tree-* fields hold an estimated B+ tree page count."""
     report = _StreamReport(keyspace, args[2])
     replies = EntryReplies(keyspace)
     stream = report.stream

@@ -42,7 +42,7 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.types.chunked_strings import StringValue
 from raftkv.server.core.types.long_double import ZERO, add, format_long_double, parse_long_double
 
-#: Above this total value size, MGET runs in steps. Even cached values take time to copy into the reply.
+#: Above this total value size, MGET runs in batches. Even cached values take time to copy into the reply.
 _MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
 #: `Keyspace.work` after which the bulk handler of SET stops, and the number of keys between two checks.
 _SETS_WORK_MAX: Final = 8 << 20
@@ -254,7 +254,7 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """DELEX (since Redis 8.4): conditionally delete a key. The condition is validated only if it exists."""
+    """DELEX (since Redis 8.4): conditionally delete a key. For a missing key, the condition is ignored."""
     if len(args) not in (2, 4):
         return wrong_arity(args)
     if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
