@@ -96,15 +96,20 @@ class LocalCluster:
     RuntimeError if a node exits unexpectedly. Both errors quote the node logs.
     """
 
-    def __init__(self, directory: str | Path, nodes: int = 3, **settings: object) -> None:
+    def __init__(self, directory: str | Path, nodes: int = 3, **settings: str | float | Path | None) -> None:
         """Start the nodes, and wait until all of them are ready.
 
         `directory` holds their logs and temporary data. `settings` apply to all nodes, for example
-        `maxmemory="100mb"`. Raises ValueError if `nodes` is below 1.
+        `maxmemory="100mb"`; None selects the default. Raises ValueError if `nodes` is below 1, or for a
+        setting that the cluster chooses itself, such as a port.
         """
         directory = Path(directory).absolute()
         if nodes < 1:
             raise ValueError(f"a cluster needs at least 1 node, not {nodes}")
+        settings = {key: value for key, value in settings.items() if value is not None}
+        for key in settings:
+            if key in ("port", "members", "data_dir") or key.endswith("_port"):
+                raise ValueError(f"{key} cannot be set: LocalCluster chooses its own ports and directories")
         directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
             ports = _reserve_ports(5 * nodes, stack)

@@ -32,9 +32,14 @@ def test_a_startup_failure_quotes_the_log(tmp_path: Path) -> None:
         LocalCluster(tmp_path, nodes=1, maxmemory="plenty")
 
 
+def test_a_port_setting_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="standalone_port cannot be set"):
+        LocalCluster(tmp_path, standalone_port=6400)
+
+
 @pytest.mark.needs_linux
 def test_a_node_keeps_its_port_and_outlives_the_thread_that_restarts_it(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, nodes=1, report_replicas=True) as cluster:
+    with LocalCluster(tmp_path, nodes=1, report_replicas=True, maxmemory=None) as cluster:
         node = cluster.kill_leader()
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
             other.bind((node.host, node.standalone_port))
