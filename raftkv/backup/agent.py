@@ -54,7 +54,7 @@ _STOP_SECONDS_MAX: Final = 20.0
 #: Shards are restored to a common time, so the backup is broken if their logs end further apart than this.
 _SHARD_LAG_MS_MAX: Final = 60_000
 #: Log prefix for failures that affect all shards.
-_CLUSTER: Final = "the cluster"
+_CLUSTER: Final = "cluster"
 
 
 def run_backup(archive: Archive, job: Job) -> int:

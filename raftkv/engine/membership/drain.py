@@ -128,7 +128,7 @@ class Drain:
         committed_token = core.committed_membership.drain_permit_of(self._node_id)
         attempt = self._attempt
         if attempt is None or attempt.is_complete:
-            answer = PermitResponse(committed_token, "waiting for the leader to respond")
+            answer = PermitResponse(committed_token, "no response from the leader yet")
             attempt = self._attempt = _Attempt(self._random.randint(1, TOKEN_MAX), answer)
             log.info("draining: requesting a drain permit from the leader", extra={"event": "drain"})
         self._expiry_ns = max(self._expiry_ns, now_ns + _REQUEST_NS)

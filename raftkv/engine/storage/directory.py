@@ -517,7 +517,7 @@ def check_format_is_known(path: Path) -> None:
     if foreign:
         raise DataDirRefused(
             path,
-            f"not a raftkv data directory (contains {foreign[0]!r} but no FORMAT file); use an empty one",
+            f"not a raftkv data directory (contains {foreign[0]!r} but no FORMAT file); set another data_dir",
         )
 
 

@@ -113,7 +113,7 @@ def test_environment_names_the_default_node(
 def test_missing_file_is_named(tmp_path: Path) -> None:
     """--config FILE."""
     assert refusal(tmp_path, "--config", "gone.toml") == (
-        "raftkv: gone.toml: can't be read: No such file or directory"
+        "raftkv: gone.toml: cannot be read: No such file or directory"
     )
 
 

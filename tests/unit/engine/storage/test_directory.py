@@ -140,7 +140,7 @@ def test_a_corrupt_format_file_is_distinguished_from_a_newer_format(tmp_path: Pa
 def test_a_foreign_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     assert refusal_of(tmp_path) == (
-        "not a raftkv data directory (contains 'photos' but no FORMAT file); use an empty one"
+        "not a raftkv data directory (contains 'photos' but no FORMAT file); set another data_dir"
     )
     assert [file.name for file in tmp_path.iterdir()] == ["photos"]
 
