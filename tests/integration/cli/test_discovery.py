@@ -56,7 +56,7 @@ def test_any_port_of_a_follower_works(recycled: Cluster, tmp_path: Path, kind: s
             await client.discover()
             await client.try_on_leader("RAFT", "REMOVE", "9")
 
-    with pytest.raises(AdminError, match="node 9 is not a member"):
+    with pytest.raises(AdminError, match="node 9 is not a current or former member"):
         asyncio.run(remove())
 
 

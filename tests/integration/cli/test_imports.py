@@ -35,7 +35,7 @@ _ALL_HEAVY = {*_SERVER_AND_KEYSPACE, "rich", "msgspec"}
 _NO_NODE = "127.0.0.1:1 is unreachable"
 #: By command line: a part of its output, and the modules that it must not import.
 CASES = {
-    "--help": ("Run one node", _ALL_HEAVY),
+    "--help": ("Run a single node", _ALL_HEAVY),
     "--version": (__version__, _ALL_HEAVY),
     "version": (__version__, _ALL_HEAVY),
     "help connection": ("--password-file", _ALL_HEAVY),
