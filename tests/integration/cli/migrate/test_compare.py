@@ -37,10 +37,15 @@ def redis(tmp_path: Path) -> Iterator[int]:
         yield port
 
 
+def errors_in(stderr: str) -> list[str]:
+    """Return the lines other than progress, which a comparison prints if it takes several seconds."""
+    return [line for line in stderr.splitlines() if ": comparing: " not in line]
+
+
 def differences(source_port: int, port: int) -> list[str]:
     """Run `raftkv compare`, and return the differences without the summary line."""
     done = raftkv("compare", f"redis://127.0.0.1:{source_port}", "--node", f"127.0.0.1:{port}", cwd=Path("/"))
-    assert done.stderr == ""
+    assert errors_in(done.stderr) == []
     *lines, summary = done.stdout.splitlines()
     assert (done.returncode, summary.startswith("no difference")) == ((1, False) if lines else (0, True))
     return sorted(line.removeprefix("database 0: ") for line in lines)
@@ -254,7 +259,7 @@ def test_both_servers_can_require_tls_and_a_password(tmp_path: Path) -> None:
             RAFTKV_PASSWORD="ours",
             RAFTKV_SOURCE_PASSWORD="theirs",
         )
-    assert (done.returncode, done.stderr) == (1, "")
+    assert (done.returncode, errors_in(done.stderr)) == (1, [])
     assert done.stdout.startswith("database 0: 'a' is missing in raftkv\n1 difference between ")
 
 
