@@ -175,8 +175,9 @@ class Simulation:
 class SimulatedCluster(Generic[_Member]):
     """A cluster in a simulation. `cluster[1]` is the first replica, and iteration yields the running ones.
 
-    `ids` holds the valid replica numbers; any other number raises ValueError. Calls on a crashed replica
-    raise Stopped and a restart creates a new object, so look up `cluster[1]` each time or use a client.
+    Methods select a replica by its index, starting at 1, and raise ValueError if the index is not in `ids`.
+    Calls on a crashed replica raise Stopped. A restart creates a new object, so look up `cluster[1]` each
+    time or use a client.
     """
 
     def __init__(
@@ -234,7 +235,7 @@ class SimulatedCluster(Generic[_Member]):
             self._tasks[number].append(self._simulation._spawn(program(self[number])))
 
     async def leader(self) -> int:
-        """Wait for a leader that can reach a quorum, and return its replica number."""
+        """Wait for a leader that can reach a quorum, and return its index."""
         while (number := self._leader()) is None:
             await asyncio.sleep(TICK_SECONDS)
         return number
@@ -265,8 +266,8 @@ class SimulatedCluster(Generic[_Member]):
     async def wipe(self, number: int) -> None:
         """Kill a replica and delete its data.
 
-        When restarted, it keeps its number but rejoins with a new ID, provided that the remaining voters
-        have a quorum.
+        After a restart, the replica rejoins as a new member if the remaining voters have a quorum. You can
+        still access it as `cluster[number]`.
         """
         self._check(number)
         async with self._changing:
