@@ -53,7 +53,7 @@ ClusterOption = Annotated[
     typer.Option(
         "--cluster",
         metavar="ID",
-        help="Cluster id or prefix, if the archive has several. Separate shard ids with commas.",
+        help="ID or ID prefix of the archived cluster. Separate shard IDs with commas.",
     ),
 ]
 KeyFileOption = Annotated[
@@ -123,7 +123,7 @@ def backup(
         ),
     ] = None,
     rate: Annotated[
-        str, typer.Option("--rate", metavar="SIZE", help="Snapshot bytes per second; 0 is unlimited.")
+        str, typer.Option("--rate", metavar="SIZE", help="Snapshot rate limit in bytes/s (0 for no limit).")
     ] = "64mb",
     may_be_stale: Annotated[
         bool,
@@ -132,9 +132,7 @@ def backup(
     shard_number: ShardOption = None,
     ready_file: Annotated[
         Path | None,
-        typer.Option(
-            "--ready-file", metavar="FILE", help="Readiness file; exists while --follow is healthy."
-        ),
+        typer.Option("--ready-file", metavar="FILE", help="Readiness probe file for --follow."),
     ] = None,
 ) -> None:
     """Back up all shards of a running cluster, or list or verify backups.
@@ -263,14 +261,14 @@ def restore(
         typer.Option(
             "--supersede",
             metavar="ID",
-            help="With --if-new: discard the writes of this successor cluster. Repeatable.",
+            help="Allow --if-new to discard this successor cluster's writes. Repeatable.",
         ),
     ] = None,
     **texts: str | None,
 ) -> None:
     """Restore a backup into a node's data directory, to start a new cluster.
 
-    Takes the same settings as `serve`. Run it for every node, then start the nodes.
+    Takes the same settings as `serve`. Restore every node before starting the cluster.
 
     Examples:
         raftkv restore s3://bucket/prod --config node.toml

@@ -17,6 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from raftkv.cli.options import CONNECTION, DEFAULT_PORT, NODE_VARIABLE
 from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.values import Text
 from raftkv.server.core.config.sources import SETTINGS
 
 #: A click command, parameter, context or formatter. typer keeps these classes private.
@@ -36,7 +37,7 @@ _EXIT_CODES: Final = "Exit codes: 0 success, 1 failure, 2 invalid arguments or c
 TOPICS: Final = {
     CONNECTION: f"Specify the cluster with -u or --node (HOST:PORT or a redis:// URL), with -h and -p, or in"
     f" {NODE_VARIABLE}. For authentication and TLS, see `raftkv help connection`.",
-    SETTINGS_TOPIC: "Every setting can be passed as an option; see `raftkv help settings`.",
+    SETTINGS_TOPIC: "Every setting can be passed as an option. See `raftkv help settings`.",
 }
 _COMMON_SETTINGS: Final = (
     *("bind", "port", "standalone_port", "sentinel_port", "http_port", "peer_port", "members"),
@@ -180,8 +181,9 @@ def _settings_page(word: str) -> str:
     for setting in visible:
         names = f"{setting.flag} {setting.environment_name} {setting.redis_name}".lower()
         if word == "all" or word.lower() in names:
-            default = f" (default {setting.shown_default})" if setting.shown_default else ""
-            text = _wrapped(f"{setting.help}: {setting.kind.allowed}{default}", "    ")
+            default = f" Default: {setting.shown_default}." if setting.shown_default else ""
+            allowed = "" if type(setting.kind) is Text else f" Must be {setting.kind.allowed}."
+            text = _wrapped(f"{setting.help}{allowed}{default}", "    ")
             entries.append(f"{setting.flag}, {setting.environment_name}\n{text}")
     if not entries:
         raise ConfigError(f"no setting matches {word!r}; see `raftkv help settings all`")

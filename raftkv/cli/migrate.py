@@ -133,7 +133,7 @@ def import_data(
         typer.Option("--merge", help="Restore keys into a live cluster, overwriting existing keys."),
     ] = False,
     keeps_existing: Annotated[
-        bool, typer.Option("--keep-existing", help="With --merge: add only the missing keys.")
+        bool, typer.Option("--keep-existing", help="Skip existing keys when using --merge.")
     ] = False,
     skips_unsupported: Annotated[
         bool, typer.Option("--skip-unsupported", help="Skip the keys that `check` reports.")
@@ -328,7 +328,7 @@ def compare(
         ),
     ],
 ) -> None:
-    """Compare all data between Redis or Valkey and raftkv. Stop writes to both first.
+    """Compare all data between Redis or Valkey and raftkv. Stop all writes first.
 
     Examples:
         raftkv compare redis://old:6379 --node db1:6379

@@ -119,13 +119,13 @@ class ClusterOptions:
         _option(
             "--password",
             metavar="TEXT",
-            help=f"Password. It is visible in the process list, so prefer {PASSWORD_VARIABLE}, "
+            help=f"Password. Arguments are visible to other users, so prefer {PASSWORD_VARIABLE}, "
             "--password-file or the interactive prompt.",
         ),
     ] = field(default=None, repr=False)
     password_path: Annotated[
         Path | None,
-        _option("--password-file", metavar="FILE", help="Read the password from this file's first line."),
+        _option("--password-file", metavar="FILE", help="Read the password from the first line of a file."),
     ] = None
     uses_tls: Annotated[
         bool, _tls_option("tls", "Connect with TLS. Uses the system CAs unless --cacert is given.", None)

@@ -215,7 +215,7 @@ def repair(
     ] = False,
     accepts_loss: Annotated[
         bool,
-        typer.Option("--accept-loss", help="Accept losing split-brain writes and keys missing from backups."),
+        typer.Option("--accept-loss", help="Accept data loss from split brain or incomplete backups."),
     ] = False,
     is_dry_run: _DryRun = False,
 ) -> None:

@@ -72,7 +72,7 @@ def _item(setting: Setting) -> str:
     default = f"default `{shown}`" if shown else "no default"
     if isinstance(setting.default, Derived):
         default = "[derived](resources.md#memory)"
-    text = f"* **`{setting.key}`** ({default}): {setting.help}."
+    text = f"* **`{setting.key}`** ({default}): {setting.help}"
     if isinstance(setting.kind, Integer | Number | Size):
         text += f" Range: {_shown(setting, setting.kind.first)} to {_shown(setting, setting.kind.last)}."
     elif isinstance(setting.kind, Choice):

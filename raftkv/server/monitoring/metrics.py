@@ -107,48 +107,50 @@ METRICS: Final = {
     "Health": (
         Metric(
             "raftkv_health", "gauge",
-            "Health as reported by `raftkv status`: 2 is ok, 1 is degraded, 0 is failed. Leader only.",
+            "Cluster health (2 = ok, 1 = degraded, 0 = failed). Reported only by the leader.",
             lambda s: _HEALTH_VALUES[s.group_status.health] if s.group_status else None,
         ),
         Metric(
             "raftkv_failure_tolerance", "gauge",
-            "Number of additional node failures the cluster can tolerate. Leader only.",
+            "Number of additional node failures the cluster can tolerate. Reported only by the leader.",
             lambda s: None if s.group_status is None else s.group_status.failure_tolerance,
         ),
     ),
     "Node": (
         Metric(
             "raftkv_build_info", "gauge",
-            "Always 1, labeled with the raftkv version and the highest cluster version it supports.",
+            "The raftkv version and highest supported cluster version, as labels. The value is always 1.",
             lambda s: {(__version__, s.status.myself.cluster_version): 1}, ("version", "cluster_version"),
         ),
-        Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
+        Metric("raftkv_node_id", "gauge", "The ID of this node.", lambda s: s.status.node_id),
         Metric("raftkv_cluster_version", "gauge", "The current cluster version.",
                lambda s: s.status.cluster_version),
         Metric(
             "raftkv_state_corrupt", "gauge",
-            "1 if this node's state is corrupt, until it passes verification or is resynced from a snapshot.",
+            "Whether this node's state is corrupt. Cleared after a successful verification or resync.",
             lambda s: is_corruption(s.health.corruption),
         ),
-        Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
+        Metric("redis_up", "gauge", "Whether the node is up. The value is always 1.", lambda _: 1),
         Metric(
             "redis_instance_info", "gauge",
-            "Always 1. The role is master on the leader, and slave on other nodes.",
+            "Information about this node. The role label is master on the leader and slave on other nodes.",
             lambda s: {("master" if s.status.is_leader else "slave", REDIS_VERSION): 1},
             ("role", "redis_version"),
         ),
         Metric(
             "raftkv_event_loop_lag_seconds", "histogram",
-            "Event loop lag, sampled every 10 ms under load. Client requests see the same delay.",
+            "Event loop lag in seconds, sampled every 10 ms under load.",
             lambda s: s.durations.loop_lag,
         ),
         Metric(
             "raftkv_lease_trusted", "gauge",
-            "1 if the clock is reliable enough for lease-based reads.", lambda s: s.health.is_clock_trusted,
+            "Whether the clock is reliable enough for lease-based reads.",
+            lambda s: s.health.is_clock_trusted,
         ),
         Metric(
             "raftkv_clock_offset_seconds", "gauge",
-            "Clock offset of the member from the majority; positive if it is ahead. Leader only.",
+            "Member clock offset from the majority in seconds (positive if ahead)."
+            " Reported only by the leader.",
             lambda s: {
                 each.node_id: each.clock_error_ms / 1000
                 for each in s.status.members if each.clock_error_ms is not None
@@ -157,7 +159,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_cluster_time_ahead_seconds", "gauge",
-            "How far cluster time is ahead of wall-clock time on a majority of nodes. 0 on followers.",
+            "Number of seconds that cluster time is ahead of most system clocks. Always 0 on followers.",
             lambda s: s.status.time_lead_ms / 1000,
         ),
         Metric(
@@ -167,31 +169,32 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_config_last_reload_successful", "gauge",
-            "0 if the last reload of certificates and secrets failed, otherwise 1.",
+            "Whether the last reload of certificates and secrets succeeded.",
             lambda s: not s.probe.secrets.has_reload_failed if s.probe.secrets else None,
         ),
     ),
     "Clients": (
         Metric(
             "raftkv_request_duration_seconds", "histogram",
-            "Request latency from submission to reply, by kind: read, write or forwarded.",
+            "Request latency in seconds, by kind (read, write or forwarded).",
             _requests, ("kind",),
         ),
         Metric(
             "raftkv_server_proposals_failed_total", "counter",
-            "Total failed reads and writes, by reason: unknown, tryagain, clusterdown, loading or misconf.",
+            "Total number of failed requests, by reason (unknown, tryagain, clusterdown, loading, misconf).",
             lambda s: {prefix.lower(): s.context.errors[prefix] for prefix in _FAILURES}, ("reason",),
         ),
         Metric(
             "redis_commands_processed_total", "counter",
-            "Total commands processed for this node's clients.", lambda s: sum(s.context.calls.values()),
+            "Total number of client commands processed by this node.",
+            lambda s: sum(s.context.calls.values()),
         ),
         Metric(
-            "redis_commands_total", "counter", "Total calls from this node's clients, by command.",
+            "redis_commands_total", "counter", "Total number of client calls to this node, by command.",
             lambda s: s.context.calls, ("cmd",),
         ),
         Metric(
-            "redis_errors_total", "counter", "Total error replies, by error prefix.",
+            "redis_errors_total", "counter", "Total number of error replies, by error prefix.",
             lambda s: s.context.errors, ("err",),
         ),
         Metric(
@@ -208,44 +211,46 @@ METRICS: Final = {
         ),
         Metric(
             "redis_connections_received_total", "counter",
-            "Total connections accepted.", lambda s: s.clients.accepted_count,
+            "Total number of connections accepted.", lambda s: s.clients.accepted_count,
         ),
         Metric(
             "redis_rejected_connections_total", "counter",
-            "Total connections rejected because of `maxclients`.", lambda s: s.clients.rejected_count,
+            "Total number of connections rejected because of `maxclients`.",
+            lambda s: s.clients.rejected_count,
         ),
         Metric(
-            "raftkv_auth_failures_total", "counter", "Total failed authentication attempts.",
+            "raftkv_auth_failures_total", "counter", "Total number of failed authentication attempts.",
             lambda s: s.probe.node.users.denials["auth"],
         ),
         Metric(
             "redis_net_input_bytes_total", "counter",
-            "Total bytes received from clients.", lambda s: s.context.input_bytes,
+            "Total number of bytes received from clients.", lambda s: s.context.input_bytes,
         ),
         Metric(
             "redis_net_output_bytes_total", "counter",
-            "Total bytes sent to clients.", lambda s: s.context.output_bytes,
+            "Total number of bytes sent to clients.", lambda s: s.context.output_bytes,
         ),
     ),
     "Raft": (
         Metric(
             "raftkv_server_has_leader", "gauge",
-            "1 if this node has a leader.", lambda s: s.status.has_leader,
+            "Whether this node has a leader.", lambda s: s.status.has_leader,
         ),
         Metric(
-            "raftkv_server_is_leader", "gauge", "1 if this node is the leader.", lambda s: s.status.is_leader
+            "raftkv_server_is_leader", "gauge", "Whether this node is the leader.",
+            lambda s: s.status.is_leader
         ),
         Metric(
             "raftkv_server_leader_changes_seen_total", "counter",
-            "Total leader changes seen by this node, including the initial leader.",
+            "Total number of leader changes seen by this node, including the initial leader.",
             lambda s: s.probe.engine.group.transitions.leaders_count,
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
-            "1 if the leader reports that it cannot replicate entries to a quorum.",
+            "Whether the leader reports that it cannot replicate entries to a quorum.",
             lambda s: s.health.is_commit_stalled,
         ),
-        Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
+        Metric("raftkv_term", "gauge", "The current Raft term.", lambda s: s.raft.current_term),
         Metric(
             "raftkv_voters", "gauge", "Number of voting members.",
             lambda s: sum(member.is_voter for member in s.status.members),
@@ -256,41 +261,41 @@ METRICS: Final = {
             lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
         Metric(
-            "raftkv_network_peer_connected", "gauge", "1 if this node is connected to the member.",
+            "raftkv_network_peer_connected", "gauge", "Whether this node is connected to the member.",
             lambda s: {member.node_id: member.is_reachable for member in s.others}, ("To",),
         ),
         Metric(
             "raftkv_follower_lag_entries", "gauge",
-            "Replication lag of the member, in committed entries. Leader only.",
+            "Replication lag of the member, in committed entries. Reported only by the leader.",
             lambda s: {each.node_id: max(0, s.raft.commit_index - each.match_index) for each in s.followers},
             ("To",),
         ),
         Metric(
             "raftkv_digest_mismatch", "gauge",
-            "1 if the member's data is inconsistent with the majority. Leader only.",
+            "Whether the member's data is inconsistent with the majority. Reported only by the leader.",
             lambda s: {each.node_id: each.is_inconsistent for each in s.status.members if s.status.is_leader},
             ("member",),
         ),
         Metric(
             "raftkv_digest_last_pass_timestamp_seconds", "gauge",
-            "Unix time at which the consistency check last completed a full pass, or 0 if it never has.",
+            "Unix time of the last full consistency check, or 0 if none has completed.",
             lambda s: s.status.comparison.last_pass_ms // 1000,
         ),
         Metric(
             "raftkv_digest_verified", "gauge",
-            "1 if the member's data matched the majority throughout the last full consistency check.",
+            "Whether the member passed the last full consistency check.",
             lambda s: {m.node_id: m.node_id in s.status.comparison.verified for m in s.status.members},
             ("member",),
         ),
         Metric(
             "raftkv_member_replaced_timestamp_seconds", "gauge",
-            "Unix time at which the member rejoined automatically after data loss, or 0. Set on all nodes.",
+            "Unix time of the member's automatic rejoin after data loss, or 0. Reported by all nodes.",
             lambda s: {each.node_id: each.replaced_ms // 1000 for each in s.status.members},
             ("member",),
         ),
         Metric(
             "raftkv_member_corrupt", "gauge",
-            "1 if the member's state is corrupt. Leader only.",
+            "Whether the member's state is corrupt. Reported only by the leader.",
             _corrupt_members, ("member",),
         ),
         Metric(
@@ -314,7 +319,7 @@ METRICS: Final = {
             lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
         ),
         Metric(
-            "redis_memory_used_bytes", "gauge", "Dataset size, as counted against `maxmemory`.",
+            "redis_memory_used_bytes", "gauge", "Dataset size in bytes, as counted against `maxmemory`.",
             lambda s: sum(count.size_bytes for count in s.key_counts.values()),
         ),
         Metric(
@@ -322,11 +327,11 @@ METRICS: Final = {
             lambda s: s.probe.node.settings.config.maxmemory,
         ),
         Metric(
-            "raftkv_eviction_enabled", "gauge", "1 unless `maxmemory-policy` is noeviction.",
+            "raftkv_eviction_enabled", "gauge", "Whether `maxmemory-policy` allows eviction.",
             lambda s: s.probe.node.settings.config.maxmemory_policy != "noeviction",
         ),
         Metric(
-            "redis_evicted_keys_total", "counter", "Total keys evicted to stay within `maxmemory`.",
+            "redis_evicted_keys_total", "counter", "Total number of keys evicted to stay within `maxmemory`.",
             lambda s: s.probe.executor.evicted_count,
         ),
         Metric(
@@ -338,7 +343,7 @@ METRICS: Final = {
         ),
         Metric(
             "redis_evicted_scripts_total", "counter",
-            "Total EVAL scripts evicted from the script cache since the last SCRIPT FLUSH.",
+            "Total number of EVAL scripts evicted from the script cache since the last SCRIPT FLUSH.",
             lambda s: s.scripts.evicted_count,
         ),
         Metric(
@@ -347,32 +352,33 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_disk_size_bytes", "gauge",
-            "Total size of the data volume.", lambda s: s.probe.engine.disks.space.disk_bytes,
+            "Total size of the data volume in bytes.", lambda s: s.probe.engine.disks.space.disk_bytes,
         ),
         Metric(
-            "raftkv_disk_free_bytes", "gauge", "Free space on the data volume.", lambda s: s.health.free_bytes
+            "raftkv_disk_free_bytes", "gauge", "Free space on the data volume in bytes.",
+            lambda s: s.health.free_bytes
         ),
         Metric(
             "raftkv_disk_free_min_bytes", "gauge",
-            "Free space threshold below which this node is low on disk space. It grows with the dataset.",
+            "Low disk space threshold in bytes. The threshold grows with the dataset.",
             lambda s: s.health.free_bytes_min,
         ),
         Metric(
             "raftkv_writes_rejected", "gauge",
-            "1 if writes that add data are rejected because of low disk space.",
+            "Whether writes that add data are rejected because of low disk space.",
             lambda s: s.health.is_refusing_writes,
         ),
         Metric(
             "raftkv_disk_stalled", "gauge",
-            "1 if an fsync is stalled or stalled recently.", lambda s: s.health.is_disk_stalled,
+            "Whether this node has a current or recent fsync stall.", lambda s: s.health.is_disk_stalled,
         ),
         Metric(
             "raftkv_disk_slow", "gauge",
-            "1 if fsync is consistently much slower than on most nodes.", lambda s: s.health.is_disk_slow,
+            "Whether fsync is consistently much slower than on most nodes.", lambda s: s.health.is_disk_slow,
         ),
         Metric(
             "raftkv_importing", "gauge",
-            "1 while an import is blocking client writes.", lambda s: s.keyspace.is_importing,
+            "Whether an import is blocking client writes.", lambda s: s.keyspace.is_importing,
         ),
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
@@ -381,7 +387,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_backup_failing", "gauge",
-            "1 if the backup agent cannot write to the archive, or the latest state cannot be restored.",
+            "Whether the backup archive is unwritable or the latest state cannot be restored.",
             lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
         Metric(
@@ -394,17 +400,17 @@ METRICS: Final = {
         Metric("raftkv_shard_slots", "gauge", "Number of slots served by this shard.", _served_slots_count),
         Metric(
             "raftkv_shard_needs_repair", "gauge",
-            "1 if the shard requires `raftkv shard repair` because it is stale, or was restored or replaced.",
+            "Whether the shard is stale, restored or replaced and requires `raftkv shard repair`.",
             lambda s: s.shards.is_restored,
         ),
         Metric(
-            "raftkv_shard_reachable", "gauge", "1 if the other shard is reachable and has a leader.",
+            "raftkv_shard_reachable", "gauge", "Whether the other shard is reachable and has a leader.",
             lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},
             ("other",),
         ),
         Metric(
             "raftkv_shard_shared_version", "gauge",
-            "Version of this shard's copy of the users and cluster settings from shard 1, or -1 if missing.",
+            "Version of the users and cluster settings replicated from shard 1, or -1 if missing.",
             _shared_version,
         ),
         Metric(
@@ -413,30 +419,37 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_shard_migrated_rows_total", "counter",
-            "Total rows migrated from this node to other shards. Recorded on the leader.",
+            "Total number of rows migrated from this node to other shards. Recorded on the leader.",
             lambda s: s.shards.sent_rows_count,
         ),
         Metric(
             "raftkv_shard_migrations_total", "counter",
-            "Total finished slot migrations from this shard, by outcome. Counted on every node of the shard.",
+            "Total number of finished slot migrations from this shard, by outcome. Reported by all nodes.",
             lambda s: s.shards.move_stats.ended_counts, ("outcome",),
         ),
         Metric(
             "raftkv_shard_release_age_seconds", "gauge",
-            "Time since the shard released slots for a migration that is still unfinished, or 0.",
+            "Seconds since the current migration released its slots, or 0 if no release is pending.",
             lambda s: s.shards.move_stats.release_age_ns / 1e9,
         ),
     ),
     "Process": (
-        Metric("process_cpu_seconds_total", "counter", "Total CPU time.", lambda _: time.process_time()),
-        Metric("process_resident_memory_bytes", "gauge", "Resident memory size.", lambda _: resident_bytes()),
+        Metric(
+            "process_cpu_seconds_total", "counter", "Total CPU time used by the process, in seconds.",
+            lambda _: time.process_time(),
+        ),
+        Metric(
+            "process_resident_memory_bytes", "gauge", "Resident memory of the process, in bytes.",
+            lambda _: resident_bytes(),
+        ),
         Metric(
             "process_open_fds", "gauge",
             "Number of open file descriptors. Requires Linux 6.2 or later.", lambda _: open_files_count(),
         ),
         Metric(
             "process_max_fds", "gauge",
-            "Limit on open file descriptors.", lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            "Limit on the number of open file descriptors.",
+            lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         ),
         Metric(
             "process_start_time_seconds", "gauge",

@@ -13,6 +13,7 @@ from raftkv.cli.completion import completions
 from raftkv.cli.help import TOPICS, Click, default_of, help_text, subcommands_of
 from raftkv.cli.main import app
 from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.values import Text
 from raftkv.server.core.config.sources import SETTINGS, TOOL_VARIABLES
 
 ROOT = typer.main.get_command(app)
@@ -58,9 +59,11 @@ def test_serve_lists_the_common_settings() -> None:
 def test_every_setting_is_described() -> None:
     text = " ".join(help_text(ROOT, ["settings", "all"]).split())
     for setting in SETTINGS:
-        entry = f"{setting.flag}, {setting.environment_name} {setting.help}: {setting.kind.allowed}"
+        entry = f"{setting.flag}, {setting.environment_name} {setting.help}"
+        if type(setting.kind) is not Text:
+            entry += f" Must be {setting.kind.allowed}."
         if setting.shown_default:
-            entry += f" (default {setting.shown_default})"
+            entry += f" Default: {setting.shown_default}."
         assert (entry in text) != setting.is_hidden
 
 

@@ -98,36 +98,36 @@ class ServerConfig(EngineConfig):
 
     # -- ports and addresses --
 
-    port: int = _setting(7001, _ANY_PORT, "plaintext port for Redis Cluster clients; 0 disables it")
-    standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0 disables it")
-    sentinel_port: int = _setting(
-        0, _ANY_PORT, "port on which Sentinel clients discover the leader's standalone port; 0 disables it"
-    )
+    port: int = _setting(7001, _ANY_PORT, "Plaintext port for Redis Cluster clients. Set to 0 to disable.")
+    standalone_port: int = _setting(0, _ANY_PORT, "Port for non-cluster clients. Set to 0 to disable.")
+    sentinel_port: int = _setting(0, _ANY_PORT, "Port for Sentinel clients. Set to 0 to disable.")
     availability_zone: str = _setting(
-        "", Text(may_be_empty=True), "availability zone of this node, reported to clients and in the status"
+        "",
+        Text(may_be_empty=True),
+        "Availability zone of this node. Reported to clients and in status output.",
     )
-    sentinel_name: str = _setting("mymaster", Text(), "master name that Sentinel clients look up")
-    sentinel_auth: bool = _setting(False, Flag(), "also require authentication on the Sentinel port")
+    sentinel_name: str = _setting("mymaster", Text(), "Master name reported to Sentinel clients.")
+    sentinel_auth: bool = _setting(False, Flag(), "Require authentication on the Sentinel port.")
     report_replicas: bool = _setting(
         False,
         Flag(),
-        "report followers as replicas on the standalone and Sentinel ports; they still accept writes",
+        "Report followers as replicas to standalone and Sentinel clients. Followers still accept writes.",
         scope=Scope.CLUSTER,
     )
     http_port: int = _setting(
-        0, _ANY_PORT, "port for health checks, metrics, the HTTP API and the console; 0 disables it"
+        0, _ANY_PORT, "Port for health checks, metrics, the HTTP API and the console. Set to 0 to disable."
     )
     http_bind: str = _setting(
-        "", Text(may_be_empty=True), "address that `http_port` listens on; defaults to `bind`"
+        "", Text(may_be_empty=True), "Address to listen on for HTTP. Defaults to the bind address."
     )
     http_hosts: str = _setting(
         "",
         Text(may_be_empty=True),
-        "additional host names that browsers may use for `http_port`, as comma-separated HOST[:PORT]",
+        "Comma-separated list of additional host names (HOST[:PORT]) allowed in browser requests.",
         scope=Scope.NODE,
     )
     http_metrics_open: bool = _setting(
-        False, Flag(), "allow unauthenticated access to /metrics", scope=Scope.NODE
+        False, Flag(), "Allow unauthenticated access to /metrics.", scope=Scope.NODE
     )
     #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 with the
     #: values in `members`, or else by `bind`, `port` and `peer_port`. Its entry in `members` has the same
@@ -135,29 +135,31 @@ class ServerConfig(EngineConfig):
     announce_host: str = _setting(
         "",
         Text(may_be_empty=True),
-        "host name or IP address advertised to clients; defaults to the entry in members, or to bind",
+        "Host name or IP address to advertise to clients. Defaults to the host in `members`, or to `bind`.",
     )
     announce_port: int = _setting(
         0,
         _ANY_PORT,
-        "port advertised to clients; defaults to the entry in members, or to port",
+        "Port to advertise to clients. Defaults to the port in `members`, or to `port`.",
     )
     announce_peer_port: int = _setting(
         0,
         _ANY_PORT,
-        "peer port advertised to other nodes; defaults to the entry in members, or to peer_port",
+        "Peer port to advertise to other nodes. Defaults to the peer port in `members`, or to `peer_port`.",
     )
 
     # -- shards --
 
-    shard: int = _setting(0, Integer(0, SHARD_NUMBER_MAX), "shard that this node belongs to; 0 if unsharded")
+    shard: int = _setting(
+        0, Integer(0, SHARD_NUMBER_MAX), "Shard that this node belongs to. Use 0 for an unsharded cluster."
+    )
     first_shard: str = _setting(
-        "", Text(may_be_empty=True), "addresses of shard 1 nodes, as comma-separated HOST:PORT[@PEER_PORT]"
+        "", Text(may_be_empty=True), "Comma-separated list of nodes in shard 1 (HOST:PORT[@PEER_PORT])."
     )
     move_share_percent: int = _setting(
         20,
         Integer(1, 100),
-        "percentage of time that a leader may spend migrating slots to another shard",
+        "Maximum percentage of time that the leader spends on slot migration.",
         scope=Scope.NODE,
     )
 
@@ -166,22 +168,24 @@ class ServerConfig(EngineConfig):
     requirepass: str = _setting(
         "",
         Password(),
-        "client password; changes apply to new connections",
+        "Password for client authentication. Changes apply only to new connections.",
         scope=Scope.CLUSTER,
         is_secret=True,
     )
     #: At runtime, the first line of the file is in `requirepass`, and further lines in `extra_passwords`.
     requirepass_file: str = _setting(
-        "", Text(may_be_empty=True), "file with the accepted passwords, one per line; reloaded on SIGHUP"
+        "",
+        Text(may_be_empty=True),
+        "Path to a file of client passwords, one per line. The file is reloaded on SIGHUP.",
     )
     extra_passwords: tuple[str, ...] = field(default=(), repr=False)
     reset_default_user: bool = _setting(
         False,
         Flag(),
-        "override the default user's ACL on this node: grant all permissions and use requirepass",
+        "Grant the default user all permissions on this node and reset its password to requirepass.",
     )
     ignore_cluster_settings: bool = _setting(
-        False, Flag(), "use the local configuration and ignore cluster-wide settings stored by CONFIG SET"
+        False, Flag(), "Ignore cluster-wide settings stored by CONFIG SET and use the local configuration."
     )
 
     # -- logging --
@@ -189,63 +193,66 @@ class ServerConfig(EngineConfig):
     log_level: str = _setting(
         "info",
         Choice(LOG_LEVELS),
-        "minimum level of log messages",
+        "Minimum log level.",
         scope=Scope.NODE,
     )
-    log_levels: str = _setting("", ModuleLevels(), "per-module overrides of log_level", scope=Scope.NODE)
-    log_format: str = _setting("text", Choice(("text", "json")), "log output format", scope=Scope.NODE)
+    log_levels: str = _setting("", ModuleLevels(), "Per-module log level overrides.", scope=Scope.NODE)
+    log_format: str = _setting("text", Choice(("text", "json")), "Log output format.", scope=Scope.NODE)
 
     # -- clients --
 
     clients_max: int = _setting(
         10_000,
         Integer(1, 1_000_000),
-        "maximum number of client connections",
+        "Maximum number of client connections.",
         scope=Scope.CLUSTER,
     )
     #: A client that waits for a reply is not idle.
     idle_timeout_s: int = _setting(
-        0, _SECONDS, "disconnect clients that are idle for this long; 0 means never", scope=Scope.CLUSTER
+        0, _SECONDS, "Timeout for idle client connections. Set to 0 to disable.", scope=Scope.CLUSTER
     )
     #: TCP sends three probes at intervals of a third of this time. Applies to new connections.
     tcp_keepalive_s: int = _setting(
         300,
         _SECONDS,
-        "idle time before TCP keepalive probes are sent to a client; 0 disables keepalive",
+        "Idle time before TCP keepalive probes are sent to a client. Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
     query_buffer_bytes_max: int = _setting(
         1024 * _MB,
         Size(_MB, _TB),
-        "disconnect a client whose query buffer exceeds this size",
+        "Maximum query buffer size per client. Clients that exceed the limit are disconnected.",
         scope=Scope.CLUSTER,
     )
     clients_bytes_max: int = _setting(
         0,
         Size(0, _TB),
-        "disconnect the largest clients when all client buffers together exceed this size; 0 means no limit",
+        "Maximum total size of all client buffers."
+        " When the limit is exceeded, the clients using the most memory are disconnected."
+        " Set to 0 for no limit.",
         scope=Scope.CLUSTER,
     )
     bulk_bytes_max: int = _setting(
         _DERIVED,
         Size(_MB, COMMAND_BYTES_MAX),
-        "maximum size of a key, value or argument; every node needs 24 times this much memory, plus 128 MB",
+        "Maximum size of a key, value or argument."
+        " Memory on each node must be at least 24 times this value plus 128 MB.",
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(
         0,
         Size(0, _TB),
-        "disconnect a client whose output buffer exceeds this size; 0 means no limit",
+        "Disconnect clients whose output buffer exceeds this size. Set to 0 for no limit.",
         scope=Scope.CLUSTER,
     )
     output_buffer_soft_bytes_max: int = _setting(
         0,
         Size(0, _TB),
-        "soft limit on a client's output buffer, enforced after output_buffer_soft_s; 0 means no limit",
+        "Soft output buffer limit per client. Enforced after output_buffer_soft_s. Set to 0 for no limit.",
         scope=Scope.CLUSTER,
     )
     output_buffer_soft_s: int = _setting(
-        0, _SECONDS, "how long a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
+        0, _SECONDS, "Grace period for the soft output buffer limit.", scope=Scope.CLUSTER
     )
 
     # -- memory --
@@ -254,10 +261,10 @@ class ServerConfig(EngineConfig):
     memory: int = _setting(
         Derived(2048 * _MB),
         Size(MEMORY_MIN, 64 * _TB),
-        "memory for caches, buffers and commands; defaults to the container limit, or half of system memory",
+        "Memory budget for caches, buffers and commands. Defaults to the container limit or 50% of RAM.",
     )
     debug_sizes: str = _setting(
-        "", Text(may_be_empty=True), "override derived sizes for testing, as KEY=SIZE ...", is_hidden=True
+        "", Text(may_be_empty=True), "Override derived sizes in tests (KEY=SIZE ...).", is_hidden=True
     )
     #: The memory size of the smallest node in the cluster. 0 if all nodes have the same amount.
     smallest_memory: int = 0
@@ -287,23 +294,28 @@ class ServerConfig(EngineConfig):
     maxmemory: int = _setting(
         0,
         Size(0, _INT64_MAX),
-        "maximum size of the dataset, which is stored on disk; 0 means no limit",
+        "Maximum dataset size. The dataset is stored on disk. Set to 0 for no limit.",
         scope=Scope.CLUSTER,
     )
     maxmemory_policy: str = _setting(
-        "noeviction", Choice(EVICTION_POLICIES), "eviction policy to apply at maxmemory", scope=Scope.CLUSTER
+        "noeviction",
+        Choice(EVICTION_POLICIES),
+        "Eviction policy to apply when maxmemory is reached.",
+        scope=Scope.CLUSTER,
     )
     script_ms_max: int = _setting(
         0,
         Integer(0, 10 * _MINUTE_MS),
-        "CPU time after which a script is aborted and rolled back; 0 uses the general time limit for writes",
+        "Abort and roll back scripts that exceed this CPU time. Set to 0 to use the time limit for writes.",
         scope=Scope.CLUSTER,
     )
     notify_keyspace_events: str = _setting(
-        "", EventClasses(), "classes of keyspace notifications to publish, as in Redis", scope=Scope.CLUSTER
+        "", EventClasses(), "Keyspace event classes to publish, in Redis syntax.", scope=Scope.CLUSTER
     )
     command_modules: str = _setting(
-        "", Text(may_be_empty=True), "comma-separated Python files or modules that define custom commands"
+        "",
+        Text(may_be_empty=True),
+        "Comma-separated list of Python files or modules that define custom commands.",
     )
 
     # -- monitoring --
@@ -312,48 +324,51 @@ class ServerConfig(EngineConfig):
     slowlog_slower_than_us: int = _setting(
         10_000,
         Integer(-1, _INT64_MAX),
-        "record commands that take longer than this many microseconds in the slow log; -1 disables it",
+        "Execution time threshold for the slow log, in microseconds. Set to -1 to disable.",
         scope=Scope.CLUSTER,
     )
     slowlog_count_max: int = _setting(
         128,
         Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
-        "number of slow log entries to retain",
+        "Maximum number of slow log entries to retain.",
         scope=Scope.CLUSTER,
     )
     slow_request_ms: int = _setting(
         500,
         Integer(0, 3_600_000),
-        "report writes with at least this end-to-end latency in the log and the slow log; 0 disables this",
+        "End-to-end latency threshold for reporting writes in the server log and slow log."
+        " Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
     latency_threshold_ms: int = _setting(
         0,
         Integer(0, _INT64_MAX),
-        "minimum duration of the events that the LATENCY monitor records; 0 disables it",
+        "Minimum duration of events recorded by the latency monitor. Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
 
     # -- TLS for clients --
 
-    tls_port: int = _setting(0, _ANY_PORT, "TLS port for Redis Cluster clients; 0 disables it")
-    tls_standalone_port: int = _setting(0, _ANY_PORT, "TLS port for standalone clients; 0 disables it")
-    tls_sentinel_port: int = _setting(0, _ANY_PORT, "TLS port for Sentinel clients; 0 disables it")
+    tls_port: int = _setting(0, _ANY_PORT, "TLS port for Redis Cluster clients. Set to 0 to disable.")
+    tls_standalone_port: int = _setting(
+        0, _ANY_PORT, "TLS port for non-cluster clients. Set to 0 to disable."
+    )
+    tls_sentinel_port: int = _setting(0, _ANY_PORT, "TLS port for Sentinel clients. Set to 0 to disable.")
     announce_tls_port: int = _setting(
         0,
         _ANY_PORT,
-        "TLS port advertised to clients; defaults to tls_port",
+        "TLS port to advertise to clients. Defaults to tls_port.",
     )
     tls_auth_clients: str = _setting(
-        "yes", Choice(("yes", "no", "optional")), "require client certificates (mTLS)", scope=Scope.NODE
+        "yes", Choice(("yes", "no", "optional")), "Require client certificates (mTLS).", scope=Scope.NODE
     )
     tls_auth_clients_user: str = _setting(
         "off",
         Choice(("off", "CN")),
-        "set to CN to authenticate each client as the user named in its certificate's common name",
+        "Set to CN to use the common name of the client certificate as the ACL username.",
         scope=Scope.NODE,
     )
-    http_tls: bool = _setting(False, Flag(), "serve HTTPS on http_port, without client certificates")
+    http_tls: bool = _setting(False, Flag(), "Enable HTTPS on http_port. Client certificates are not used.")
 
     def __post_init__(self) -> None:
         _fill_sizes(self)
