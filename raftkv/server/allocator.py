@@ -30,9 +30,9 @@ class Allocator:
             self._libc.mallopt(_M_TRIM_THRESHOLD, 8 << 20)
 
     def on_second(self) -> None:
-        """Return free pages to the system while the process uses over 40 % of its memory limit.
+        """Release free heap memory to the OS if the process uses over 40 % of its memory limit.
 
-        A large write needs the remaining memory, and cannot reuse the gaps between small blocks.
+        This leaves headroom for large values, which do not fit into the gaps of a fragmented heap.
         """
         used_bytes = self._resident_bytes()
         has_changed = abs(used_bytes - self._trimmed_bytes) > self._memory // 64

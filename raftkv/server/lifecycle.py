@@ -54,7 +54,11 @@ class RunningNode:
         on_failure: Callable[[BaseException], object],
         config_path: Path | None = None,
     ) -> None:
-        """Prepare a node. `on_failure` handles fatal engine errors. CONFIG REWRITE writes `config_path`."""
+        """Create a node without starting it.
+
+        `on_failure` is called with any fatal engine error. `config_path` is the file that CONFIG REWRITE
+        updates, or None if there is no configuration file.
+        """
         #: The startup configuration.
         self.config = config
         self.environment = environment
@@ -71,7 +75,11 @@ class RunningNode:
         self._waiting_ports = WaitingPorts(config, self.secrets, self._ports)
 
     async def run(self, serve_http: ServeHttp | None = None) -> None:
-        """Run the node until `stop`. Raises DataDirRefused, StorageFailure, RestartNeeded, OSError."""
+        """Start the node, and serve clients until `stop` is called. `serve_http` runs the HTTP port, if any.
+
+        Raises DataDirRefused if the data directory is unusable, StorageFailure on a storage error,
+        RestartNeeded if recovery requires a restart, and OSError if a port cannot be bound.
+        """
         config = self.config
         log.info(
             "starting raftkv %s, data directory %s",
@@ -129,7 +137,10 @@ class RunningNode:
         self.reports = Reporter(server.probe, samples if config.http_port else None)
 
     async def _listen(self, server: Server, port: int, bound: BoundPort) -> None:
-        """Accept clients on `bound`. `port` determines the client type and whether TLS is used."""
+        """Accept clients on the socket `bound`, whose port number is `port`.
+
+        The configuration determines whether this is a cluster, standalone or Sentinel port, and if it is TLS.
+        """
         config = self.config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
         is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
@@ -147,7 +158,7 @@ class RunningNode:
         log.info("accepting %s at %s", clients, join_address(config.bind, port))
 
     async def _unless_stopped(self, startup: Coroutine[None, None, None]) -> bool:
-        """Run `startup`, which may wait indefinitely. Cancel it and return False if `stop` comes first."""
+        """Await `startup` and return True. If the node is stopped first, cancel it and return False."""
         task = asyncio.create_task(startup)
         stopped = asyncio.create_task(self._stop.wait())
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)

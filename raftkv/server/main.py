@@ -130,7 +130,8 @@ class _NodeProcess(RunningNode):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
 
     def _on_stop_signal(self, *_: object) -> None:
-        """Record the signal immediately, because a restart may precede the next event loop callback."""
+        """Handle SIGTERM or SIGINT by scheduling a graceful shutdown on the event loop."""
+        # Set the flag now, because an automatic restart may run before the scheduled callback.
         self._is_signaled = True
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.stop)
@@ -186,7 +187,7 @@ class _NodeProcess(RunningNode):
         self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
 
     def _exit_or_restart(self, error: BaseException) -> None:
-        """Handle an engine failure, on any thread: restart the process if that repairs it, else exit."""
+        """Handle a fatal engine `error`: restart the process on RestartNeeded, else exit. Thread-safe."""
         if not isinstance(error, RestartNeeded):
             _die(error)
         self._loop.call_soon_threadsafe(
@@ -229,7 +230,7 @@ def _die(error: BaseException) -> NoReturn:
 
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:
-    """Lower `clients_max` to fit the open file limit (redis adjustOpenFilesLimit)."""
+    """Return `config`, with `clients_max` lowered to fit the open file limit (redis adjustOpenFilesLimit)."""
     capacity = client_capacity(config.clients_max)
     if capacity == config.clients_max:
         return config

@@ -1,4 +1,4 @@
-"""Wires the features to the core: their commands in `build_table`, and their objects in `Server`."""
+"""Assembles the Redis server from its core and features such as scripting, sharding and monitoring."""
 
 from __future__ import annotations
 
@@ -102,8 +102,9 @@ class Server(CoreServer):
         request_stop: Callable[[], None],
         secrets: ServerSecrets | None = None,
     ) -> None:
-        """Recover the node from disk. `secrets` is None for a node that reads no files, as in tests.
+        """Create the server, and recover its state from disk.
 
+        `secrets` has the passwords and certificates that are loaded from files. Tests may omit it.
         Raises DataDirRefused if the data directory is unusable.
         """
         table = load_commands(settings.config)

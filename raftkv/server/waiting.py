@@ -25,7 +25,7 @@ _ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"MEMBERS"), (b"RAFT", b"DRAIN
 
 
 class WaitingPorts:
-    """Listens on the cluster ports while a node waits to join. The server takes them over after `aclose`."""
+    """Listens on the client ports until the node joins a cluster, to tell `raftkv status` why it waits."""
 
     def __init__(self, config: ServerConfig, secrets: ServerSecrets, ports: dict[int, BoundPort]) -> None:
         """Prepare to listen on `ports`, which maps each client port number to its bound socket."""
@@ -39,7 +39,11 @@ class WaitingPorts:
         self._transports: list[asyncio.Transport] = []
 
     def on_waiting(self, reason: str) -> None:
-        """Record why the node is waiting, and open the ports after `_DELAY_SECONDS`. Raises OSError."""
+        """Record `reason`, which explains why the node has not joined a cluster yet.
+
+        Also start listening if the node has waited for at least `_DELAY_SECONDS`. Raises OSError if listening
+        fails.
+        """
         self._reason = " ".join(reason.split())
         if not self._acceptors and asyncio.get_running_loop().time() >= self._opening_time:
             for port in filter(None, (self._config.port, self._config.tls_port)):
@@ -62,10 +66,10 @@ class WaitingPorts:
             self._transports.pop(0).abort()
 
     def reason_for(self, password: bytes, host: str) -> str:
-        """Return why the node is waiting, or a generic message if the client is not authorized.
+        """Return why the node has not joined a cluster yet, or a generic message for an unauthorized client.
 
-        The reason names other nodes, so it requires `requirepass`. Without that setting, only loopback
-        clients get it, because the cluster may still have ACL users.
+        The reason reveals other nodes' addresses, so the client's `password` must match `requirepass`. If
+        that is not set, the client's `host` must be a loopback address, since the cluster may have ACL users.
         """
         config = self._secrets.with_password(self._config)
         if config.requirepass:
@@ -86,7 +90,7 @@ class WaitingPorts:
 
 
 class _Connection(asyncio.Protocol):
-    """Reads one request, which may follow an AUTH."""
+    """A client connection to a node that has not joined a cluster yet. It closes after one request."""
 
     _transport: asyncio.Transport
 
@@ -99,7 +103,10 @@ class _Connection(asyncio.Protocol):
         self._ports.add(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """Reply with the reason for waiting, then disconnect. An AUTH must arrive with the request."""
+        """Answer RAFT INFO, MEMBERS or DRAIN with an error that says why the node has not joined a cluster.
+
+        Any request closes the connection, so a client must pipeline its AUTH with the request.
+        """
         requests = self._parser.read(data)
         if requests and tuple(word.upper() for word in requests[-1][:2]) in _ANSWERED:
             password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""

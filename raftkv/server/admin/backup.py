@@ -156,8 +156,9 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
 
 
 def _read_log(engine: Engine, args: list[bytes]) -> Reply:
-    """RAFT BACKUP LOG: return encoded log entries, or None if the first is compacted or any is corrupt.
+    """RAFT BACKUP LOG: return encoded Raft log entries, starting at the requested index.
 
+    Return None if that index was compacted away, or if an entry is corrupt.
     Only applied entries are returned, because they are committed and therefore identical on all nodes.
     """
     core = engine.group.core

@@ -51,9 +51,10 @@ def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Slic
 
 
 async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """RAFT ADD: add an empty node, a removed node or a learner by its address. Return its id.
+    """RAFT ADD: add the node at the given address to the cluster, and return its node id.
 
-    The new member becomes a voter once it has caught up with the log. With LEARNER, it stays a learner.
+    The node must have no data, or be a removed member or an existing learner. It becomes a voter once it
+    has caught up with the log. With LEARNER, it stays a learner.
     """
     is_learner = args[2].lower() == b"learner"
     address = _address_in(args[3:] if is_learner else args[2:])
@@ -67,7 +68,7 @@ async def on_replace(engine: Engine, session: Session, args: list[bytes]) -> Rep
 
 
 def _address_in(words: list[bytes]) -> list[bytes]:
-    """Return `[host, port]` or `[host, port, peer port]` for the words `host port [PEERPORT port]`."""
+    """Parse the arguments `host port [PEERPORT port]` into `[host, port]` or `[host, port, peer port]`."""
     if len(words) == 4 and words[2].lower() == b"peerport":
         return [*words[:2], words[3]]
     if len(words) != 2:

@@ -47,7 +47,7 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_role(session: Session, _args: list[bytes]) -> Reply:
-    """ROLE: return the node's replication role. See `Session.is_at_master` for when it reports master."""
+    """ROLE: return the node's role, master or replica, and its replication state in Redis's format."""
     status = session.node.status()
     if session.is_at_master:
         replicas = [
@@ -83,10 +83,10 @@ async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
 
 
 def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> Reply:
-    """Return how many replicas have synced the log up to `index`.
+    """Return the reply to WAIT: the number of replicas that have fsynced the log up to `index`.
 
-    The leader returns None while there are fewer than `least` so that WAIT keeps waiting. Followers do not
-    track replicas, so they return the guaranteed minimum, or an error on the cluster port.
+    On the leader, return None (keep waiting) while that number is below `least`. A follower cannot count
+    replicas. It gives standalone clients the number that any commit guarantees, and cluster clients an error.
     """
     reached = engine.replicas_at(index)
     if reached is not None:
@@ -167,7 +167,7 @@ _TOO_LATE_TO_ABORT = Error("ERR the shutdown can no longer be aborted; restart t
 async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     """SAVE: flush this node's data to disk, and reply when done. Other clients are not blocked.
 
-    A client that is unblocked or half-closes its connection gets the BGSAVE reply instead.
+    If the wait is interrupted, for example by CLIENT UNBLOCK, the reply is "Background saving started".
     """
     if engine.health.status().is_low_on_space:
         return _NO_SPACE

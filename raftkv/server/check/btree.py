@@ -130,7 +130,7 @@ class TreeCheck:
             _require(used_bytes > 0 and not any(row[used_bytes:]), "data past the end of the string")
 
     def _check_stream(self, head: Head) -> None:
-        """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
+        """Verify a stream's B+ trees, entry ids and pending entry lists. Raises ValueError on corruption."""
         *roots, counters = head.roots
         entries, names, pending, owned, *optional = (
             chain.from_iterable(() if root == pack([]) else self._pages(head, root, BY_BYTES))
@@ -152,7 +152,7 @@ class TreeCheck:
         _require(self._size_bytes == head.size_bytes, "size mismatch")
 
     def check_lazy_free(self, row_key: bytes, row: bytes) -> str:
-        """Walk a deleted collection that is queued for lazy free, and add its rows to `reached_count`.
+        """Verify a deleted collection that awaits background cleanup, and count its rows as referenced.
 
         Return a description of the corruption, or "" if the collection is intact.
         """

@@ -65,7 +65,8 @@ def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[
 def shard_notes(path: Path) -> list[str]:
     """Return report lines on the shard stored at `path`: its number, its slots, and any slot migrations.
 
-    The list is empty without sharding. The data must have passed `check_rows`. Raises StorageFailure.
+    The list is empty without sharding. The data must have passed `check_rows`. Raises StorageFailure if the
+    database cannot be read.
     """
     with closed_state(path) as database:
         table_row = database.get(layout.SLOT_TABLE_ROW)
@@ -191,10 +192,10 @@ class _StateCheck:
         return ""
 
     def _is_untracked_stray(self, row_key: bytes, row: bytes) -> bool:
-        """True if a renamed collection has its pages under another hash slot, and no fix is scheduled.
+        """True if a collection's elements are stored under the wrong hash slot, and nothing will move them.
 
-        A background task normally moves such pages to the key's slot. Without that, migrating the slot would
-        separate the key from its elements.
+        A RENAME before sharding leaves the elements under the old name's slot, and a background task normally
+        moves them. If the task misses them, a slot migration would separate the key from its elements.
         """
         if self._ownership is None or self._ownership.physical_db != row_key[1]:
             return False

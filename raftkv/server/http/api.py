@@ -163,7 +163,7 @@ def _key_of(request: web.BaseRequest) -> bytes:
 
 
 def _etag_of(value: bytes) -> str:
-    """Return the ETag of a string value, which is its DIGEST hash in quotes."""
+    """Return the ETag of a string value: its XXH3 hash, as the DIGEST command returns it, in quotes."""
     return f'"{xxh3_64_hexdigest(value)}"'
 
 
@@ -208,10 +208,11 @@ def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> lis
 
 
 def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None) -> bytes:
-    """Return the key under which a shard stores the reply for the Idempotency-Key `name`.
+    """Return the Redis key that stores the reply for the Idempotency-Key `name` in a sharded cluster.
 
-    A hash tag places this key in the same `slot` as the written key so that both migrate together.
-    Raises HttpError if there is no slot, or if `name` was used before the cluster was sharded.
+    The key consists of `prefix`, a hash tag and `name`. The tag maps to `slot`, the slot that the request
+    writes to, so the reply migrates with the data. Raises HttpError if `slot` is None, if this node is still
+    catching up, or if `name` was already used before the cluster was sharded.
     """
     if slot is None:
         raise HttpError("ERR in a sharded cluster, Idempotency-Key requires a valid command with a key")
@@ -346,9 +347,10 @@ ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
 
 
 async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
-    """Parse the URL's query parameters, and select the database given by the `db` parameter.
+    """Select the database given by the URL's `db` parameter, and return the other query parameters.
 
-    Parameters not in `names` are rejected so that a misspelled `ttl` cannot create a key that never expires.
+    `names` lists the allowed parameters. Unknown or duplicate parameters raise HttpError so that a typo,
+    such as a misspelled `ttl`, is not silently ignored.
     """
     text = request.rel_url.raw_query_string
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")

@@ -76,10 +76,10 @@ class HttpRedirect(HttpError):
 
 
 class Caller(asyncio.Transport):
-    """The in-process Redis client for one HTTP request. It stands in for the socket of a `Connection`.
+    """An in-process Redis client that runs the commands of one HTTP request.
 
-    It also registers as the connection's `Holder` in the memory budget, to account for its own copies of the
-    body and reply.
+    It acts as the transport of an ordinary client connection, in place of a socket. The request body and the
+    replies that it buffers count toward the node's memory budget for clients.
     """
 
     def __init__(self, server: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
@@ -309,13 +309,13 @@ class Caller(asyncio.Transport):
         return self._end is not None
 
     def get_write_buffer_size(self) -> int:
-        """Report an empty write buffer. No flow control is needed, since `measure` counts the replies."""
+        """Return 0, which disables flow control. The client memory budget limits buffered replies instead."""
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Ignore flow control limits, because the memory budget already bounds buffered replies."""
 
     def pause_reading(self) -> None:
-        """Do nothing, because the whole request is already in memory."""
+        """Ignore the request to pause input, because this in-process transport has no socket to read."""
 
     resume_reading = pause_reading

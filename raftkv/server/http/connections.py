@@ -141,12 +141,12 @@ class HttpConnection(asyncio.Protocol):
         return self._connections.maybe_admit(self)
 
     def count_handled(self, size_bytes: int) -> None:
-        """Record processed body or reply bytes so that the memory budget sees the request make progress."""
+        """Count `size_bytes` of the body or reply as processed so that the request does not look stalled."""
         self._handled_bytes += size_bytes
 
     @property
     def progress_bytes(self) -> int:
-        """A counter that increases while a request makes progress, even if only the send buffer drains."""
+        """The bytes processed plus the bytes acknowledged by the client, used to detect stalled requests."""
         return self._handled_bytes + (
             0 if self._transport.is_closing() else acknowledged_bytes(self._transport)
         )

@@ -64,7 +64,7 @@ _CONTENT_TYPES: Final = {
 
 @asynccontextmanager
 async def serve_http(node: RunningNode) -> AsyncIterator[None]:
-    """Run the node's HTTP server for the duration of the `async with` block. Raises OSError."""
+    """Run the node's HTTP server during the `async with` block. Raises OSError if it cannot bind its port."""
     # Running out of file descriptors is fatal, so HTTP gets the same share of a low limit as other listeners.
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
     config = node.config

@@ -259,7 +259,10 @@ def _authority(report: NodeReport) -> tuple[int, ...]:
 
 
 def _blocker(latest: NodeReport, nodes: list[NodeSummary]) -> str:
-    """Return why a group is unavailable even though a quorum is running, or "" if it is available."""
+    """Return why a Raft group is unavailable even though a quorum is running, or "" if it is available.
+
+    `latest` is the most up-to-date status report from any of the group's `nodes`.
+    """
     leader = next((node for node in nodes if node.id == latest.leader_id), None)
     voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]
     if all(node.corruption for node in voting if node.reachable):

@@ -158,7 +158,7 @@ def _persistence(report: InfoReport) -> Fields:
 
     The `rdb_` fields describe flushes of the key-value state to disk, and the `aof_` fields the Raft log.
 
-    The status is always ok, because a node stops when its disk fails.
+    The `*_status` fields are always "ok", because a node stops when its disk fails.
     """
     process = report.process
     saves = report.probe.engine.flushes.status()

@@ -34,7 +34,7 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 
 
 class Scrape:
-    """The node state for one /metrics response so that values shared by several metrics are read once."""
+    """The node state from which one /metrics response is rendered, read once and shared by all metrics."""
 
     def __init__(self, probe: NodeProbe, group_status: GroupStatus | None) -> None:
         self.probe = probe

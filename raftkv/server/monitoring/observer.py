@@ -26,7 +26,7 @@ class Observer:
         )
 
     def on_tick(self) -> None:
-        """Record how late the node's periodic timer tick is."""
+        """Record the event loop lag, measured as the delay of the current timer tick."""
         late_ns = self.statistics.loop_lag.on_tick(self._clock.now_ns())
         self.statistics.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
@@ -42,7 +42,10 @@ class Observer:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)
 
     def timed(self, event: str, work: Callable[[], None]) -> Callable[[], None]:
-        """Wrap `work` so that LATENCY records its duration as `event`. Any thread may call the result."""
+        """Return a wrapper that runs `work` and records its duration as the LATENCY event `event`.
+
+        The wrapper may be called from any thread.
+        """
 
         def timed() -> None:
             began_ns = self._clock.now_ns()

@@ -72,7 +72,10 @@ class Overview:
 
 
 def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
-    """Return the JSON status of a sharded cluster by merging `overview` into the queried shard's status."""
+    """Return the JSON status of a sharded cluster.
+
+    It has the fields of `own`, the queried node's shard status, overridden by the cluster-wide `overview`.
+    """
     return asdict(own) | {"shard_summary": own.summary} | asdict(overview)
 
 

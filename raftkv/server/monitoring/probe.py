@@ -22,7 +22,7 @@ from raftkv.server.sharding.shards import Shards
 
 
 class NodeProbe:
-    """Gives monitoring code access to a node's components. Only the statistics are ever modified."""
+    """Gives INFO, metrics and status reports access to a node's components and counters."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class NodeProbe:
         self._memory_startup_bytes = resident_bytes()
 
     def on_second(self) -> None:
-        """Sample the command and network counters, for INFO's per-second rates. Expire backup reports."""
+        """Update INFO's per-second command and network rates, and expire old backup agent reports."""
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.statistics.rates.sample(self.clock.now_ns(), totals)

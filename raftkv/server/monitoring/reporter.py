@@ -255,7 +255,10 @@ class Reporter:
 
 
 def quantile_us(cumulated: list[int], share: float) -> int:
-    """Estimate a quantile of a histogram, as Prometheus does. Return 0 if the histogram is empty."""
+    """Estimate a latency quantile in microseconds, as Prometheus does. Return 0 if there are no samples.
+
+    `cumulated` has the histogram's cumulative bucket counts. `share` is the quantile, such as 0.99.
+    """
     if not cumulated[-1]:
         return 0
     rank = share * cumulated[-1]

@@ -112,7 +112,10 @@ def _as_texts(fields: dict[str, object]) -> Reply:
 
 
 def _link_fields(session: Session, last_contact_ms: int | None) -> dict[str, object]:
-    """Return the fields that Sentinel reports about its connection to any other server."""
+    """Return the connection fields, such as `last-ping-reply`, for one server listed in a SENTINEL reply.
+
+    `last_contact_ms` is the time since the last contact with that server, or None if it is unknown.
+    """
     return {
         "link-pending-commands": 0,
         "link-refcount": 1,
@@ -166,9 +169,10 @@ def _describe_master(session: Session) -> Reply:
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
-    """Handle SENTINEL REPLICAS. The list is empty unless `report_replicas` is set.
+    """Handle SENTINEL REPLICAS: list the followers if `report_replicas` is set, otherwise return [].
 
-    By default, every standalone port reports the master role, which some clients reject in replicas.
+    Without that setting, followers present themselves to standalone clients as masters, and some clients
+    reject a listed replica that claims to be a master.
     """
     _check_name(session, args[2])
     sentinel = _sentinel_of(session)

@@ -15,9 +15,10 @@ from raftkv.server.sentinel.commands import build_sentinel_table
 
 
 class Sentinel:
-    """One Sentinel port of a node. Implements `SentinelView`.
+    """Emulates Redis Sentinel on one port: reports the Raft leader as master, and publishes failover events.
 
-    The TLS and plaintext ports report different addresses, so each has its own subscribers.
+    The TLS and plaintext ports report different addresses, so each has its own instance.
+    Implements `SentinelView`.
     """
 
     def __init__(
@@ -30,7 +31,7 @@ class Sentinel:
         links: Transport,
         pubsub: PubSub,
     ) -> None:
-        """Set up the port. `pubsub` carries its events, and must not be shared with other ports or nodes."""
+        """Create the Sentinel for one port. `pubsub` must be a dedicated instance for this port's events."""
         config = node.settings.config
         self._node = node
         self.commands = build_sentinel_table()
@@ -88,11 +89,12 @@ class Sentinel:
 
     @property
     def master(self) -> NamedMaster | None:
-        """The leader's standalone port, or None while there is no leader that this node can reach.
+        """The master address to give to Sentinel clients, or None if no leader is reachable.
 
-        Any standalone port would work. But if each node reported itself, a follower failure would trigger no
-        event, and clients that rely on events, such as Jedis, would keep using the failed node.
+        This is the leader's standalone port, or this node's if the leader has no such port.
         """
+        # Any standalone port would work. But if each node reported itself, a follower failure would trigger
+        # no event, and clients that rely on events, such as Jedis, would keep using the failed node.
         leader_id = self._group.leader_id
         if leader_id == self._local.node_id:
             return self._local
@@ -106,9 +108,9 @@ class Sentinel:
         return NamedMaster(leader_id, leader.host, port) if port else self._local
 
     def replicas(self) -> list[NamedReplica]:
-        """Return the other members that have a standalone port, or none without `report_replicas`.
+        """Return the replicas to list for Sentinel clients: the followers that have a standalone port.
 
-        Without a master, all replicas are reported as down, because none is known to be available.
+        The list is empty unless `report_replicas` is set. While there is no master, all are marked as down.
         """
         if not self._node.settings.config.report_replicas:
             return []

@@ -60,7 +60,7 @@ class _Connection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def on_message(self, body: bytes) -> None:
-        """Handle a complete message. Raises ProtocolError."""
+        """Handle one complete message from the other shard. Raises ProtocolError if invalid or unexpected."""
 
 
 class _Outgoing(_Connection):

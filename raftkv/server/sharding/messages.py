@@ -22,7 +22,8 @@ Stamp = tuple[int, int, int, SharedVersion | None]
 class ReportRequest(Struct, array_like=True, tag=True):
     """A long poll for another shard's members and slot table.
 
-    The response, `Reports`, is sent once the shard's report version differs from `seen`, or after a second.
+    `seen` is the version of this information that the sender already has. The recipient responds with
+    `Reports` as soon as its version differs, or after one second.
     """
 
     #: The version of the last report received. None in the first request to a node, which then also returns
@@ -126,7 +127,7 @@ class TransferResponse(Struct, array_like=True, tag=True):
 
 
 class Accepted(Struct, array_like=True, tag=True):
-    """The response to `Published`: the node queued the pub/sub messages, or counted them as dropped."""
+    """Acknowledges a batch of pub/sub messages from another shard. It does not guarantee delivery."""
 
 
 class RequestRefused(Struct, array_like=True, tag=True):

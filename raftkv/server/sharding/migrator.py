@@ -203,10 +203,10 @@ class SlotMigrator:
     def _on_receipt(
         self, progress: MoveProgress, sent: _Sent, response: TransferResponse
     ) -> Release | Cancel | Finish | None:
-        """Update `progress` from the target's response to the chunk `sent`.
+        """Update a slot migration's `progress` from the target shard's response to the chunk `sent`.
 
-        Return the change that the source must commit next: release the slots, cancel the migration, or finish
-        it. Return None if copying continues.
+        Return the step that the source must commit next: `Release` to stop serving the slots, `Cancel` to
+        abort the migration, or `Finish` once the target owns the slots. Return None if copying continues.
         """
         move = progress.move
         receipt = response.receipt

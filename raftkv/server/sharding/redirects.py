@@ -52,9 +52,10 @@ class Redirects:
         return bool(self._held)
 
     def is_elsewhere(self, slot: int) -> bool:
-        """True if this shard does not serve `slot`, and is not in the final phase of migrating it.
+        """True if requests for `slot` should be redirected, because this shard does not serve it.
 
-        Always False on a corrupt node, which cannot determine slot ownership.
+        False while the slot is migrating away and the target has not yet taken over, because there is no
+        shard to redirect to. Also False on a corrupt node, which cannot determine slot ownership.
         """
         return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_corrupt)
 
@@ -89,10 +90,10 @@ class Redirects:
     def resolve(
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
-        """Return `replies`, replacing each error for a slot that this shard does not serve with MOVED.
+        """Return `replies`, with each "slot not served" error replaced by a MOVED redirect to the owner.
 
-        If such a slot is in transit, return None instead, and pass the replies to `deliver` once the new
-        owner is known, or after `leader_wait_ms`.
+        If such a slot is between owners at the end of a migration, return None instead. The replies are then
+        passed to `deliver` once the new owner is known, or after `leader_wait_ms`.
         """
         slots = {slot for slot in map(unserved_slot, replies) if slot is not None}
         if not any(map(self.is_in_transit, slots)):
@@ -104,7 +105,10 @@ class Redirects:
         return None
 
     def deliver_held(self) -> None:
-        """Deliver the delayed redirects whose slots have reached their new owner, or that have timed out."""
+        """Send the replies that were held back during a slot migration, if the slots' new owner is known.
+
+        Replies that reach their deadline first are sent with TRYAGAIN instead of MOVED.
+        """
         now_ns = self._group.deadline_clock.now_ns
         waiting = self._held
         self._held = []

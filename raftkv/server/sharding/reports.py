@@ -112,17 +112,17 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).unreachable
 
     def address_of(self, number: int) -> Address | None:
-        """Return the peer address of the node that reports for shard `number`.
+        """Return the peer address of the node in shard `number` that this node polls for status reports.
 
         None if the last poll failed, or the shard had no leader.
         """
         return self._subscriptions.get(number, _Subscription()).address
 
     def is_clone(self, sender: Sender) -> bool:
-        """True if `sender` looks like a clone: it has a live shard's id, but not a member's address.
+        """True if the `sender` of a request seems to run on a copy of another, still running shard's data.
 
-        The same applies to a shard whose nodes all changed address, until the old addresses have been
-        unreachable for several seconds, and to a new member, until its shard's next report.
+        Such a sender has that shard's Raft group id, but is not at the address of any known member. False
+        positives are temporary: they occur just after a shard adds a member or changes all its addresses.
         """
         group_id, address = sender
         for shard in self._map.shard_list.shards:

@@ -93,8 +93,8 @@ class SettingsSync:
     async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
         """Commit `command`, which changes users or settings, in shard 1, and wait for all shards to copy it.
 
-        Return the command's reply, and an error if some shards still lag after the timeout. Raises
-        CommandError; see `OtherShards.change_shared`.
+        Return (reply, lag error). The lag error is None unless some shards have not copied the change by the
+        request timeout. Raises CommandError if the client loses permission to make the change.
         """
         ownership = self._executor.keyspace.ownership
         if ownership is None:
@@ -164,7 +164,10 @@ class SettingsSync:
         return ChangeOutcome(reply if isinstance(reply, int) else None, self._shard.shared_version, numbers)
 
     def _lagging(self, outcome: ChangeOutcome) -> list[int]:
-        """Return the numbers of the shards not yet known to have the users and settings of `outcome`."""
+        """Return the numbers of the shards not yet known to have copied a user or settings change.
+
+        `outcome` is shard 1's result for that change, and has the version that each shard must reach.
+        """
         versions = {number: report.shared for number, report in self._map.reports.items()}
         versions[FIRST_SHARD] = outcome.version
         versions[self._map.own_number] = self._shard.shared_version
@@ -176,11 +179,11 @@ class SettingsSync:
     def on_change(self, change: Change, respond: OnResponse) -> None:
         """In shard 1, commit a user or settings change forwarded by another shard.
 
-        The change is rejected if that shard authorized the client against a stale copy of the ACL user.
-
-        A shard without a leader cannot commit updates, so its nodes accept old passwords indefinitely.
-        Comparing the user's row blocks such clients. The leader then checks the ACL version as usual.
+        `respond` is called with the outcome. The change is rejected if the sender's copy of the client's ACL
+        user differs from shard 1's, because the client may have authenticated with a revoked password.
         """
+        # A shard without a leader cannot commit updates, so its nodes accept old passwords indefinitely.
+        # Comparing the user's row blocks such clients. The leader then checks the ACL version as usual.
 
         def on_reply(reply: Reply) -> None:
             respond(
@@ -217,12 +220,12 @@ class SettingsSync:
             respond(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
     def is_password_compatible(self, digests: list[bytes]) -> bool:
-        """True if a new shard's `requirepass`, given as `digests`, lets that shard join the cluster.
+        """True if a joining shard's `requirepass`, given as password `digests`, is compatible with this node.
 
-        The setting is not copied between shards, so normally both must share a password. If a stored password
-        of the default user overrides the setting, the two may differ. But if this node has a `requirepass`,
-        the new shard must have one too, because RAFT CONFIG RESET makes the setting take effect again.
+        Normally, the two must have a password in common, or both have none. If an ACL password overrides
+        `requirepass`, the only rule is that the joining shard must set `requirepass` if this node does.
         """
+        # The setting is not copied between shards. Even when overridden, RAFT CONFIG RESET can reactivate it.
         own = required_digests(self._node)
         if default_user(self._node).uses_requirepass:
             return own == digests or not set(own).isdisjoint(digests)

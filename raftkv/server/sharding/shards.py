@@ -87,7 +87,10 @@ class MoveStats:
 
     @property
     def release_age_ns(self) -> int:
-        """The time since this shard stopped serving the slots of an unfinished migration. Otherwise 0."""
+        """How long ago this shard stopped serving the slots that it is migrating away.
+
+        0 if there is no outgoing migration, or the shard still serves its slots.
+        """
         return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
 
     def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
@@ -174,7 +177,10 @@ class Shards:
         self._listeners.append(listener)
 
     def add_release_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever the shard stops serving some slots, and once it first has a slot table."""
+        """Register `listener` to be called whenever this shard stops serving some of its slots.
+
+        It is also called once when this node first loads a slot table.
+        """
         self._release_listeners.append(listener)
 
     def on_table_stored(self) -> None:
@@ -200,9 +206,9 @@ class Shards:
     def _check_settings(self) -> None:
         """Warn once about settings that conflict with this node's shard number.
 
-        Raises DataDirRefused if an initial member's `shard` setting differs from its stored slot table, which
-        means that it was given the wrong directory. A node that joined later only logs a warning: it may be a
-        voter by the time it receives the table, so it must not stop.
+        If the `shard` setting differs from the stored shard number, a node that bootstrapped the shard raises
+        DataDirRefused, because it was given the wrong directory. A node that joined later only warns, because
+        it may already be needed for quorum by the time it receives the stored number.
         """
         config = self._node.settings.config
         number = self.number
@@ -224,7 +230,7 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
-        """True if this shard is out of service until `raftkv shard repair` runs. Its slot map is empty."""
+        """True if this shard was restored, replaced or found stale, and is down until it is repaired."""
         return bool(self.repair_reason)
 
     @property
@@ -235,9 +241,10 @@ class Shards:
 
     @property
     def replaces_first_shard(self) -> bool:
-        """True if this node's group seems to be the replacement of a lost shard 1.
+        """True if this node's Raft group appears to be a new group started in place of a lost shard 1.
 
-        In that case, other shards contact it as shard 1 with a different cluster id, and it has no table.
+        This is assumed if the group has no slot table, and other shards contact it as shard 1 but expect a
+        different cluster id.
         """
         expected_id = self._reports.expected_first_id
         return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
@@ -249,10 +256,10 @@ class Shards:
 
     @property
     def tick_due_ns(self) -> int:
-        """The deadline for the next `on_tick`: NOW_NS while there is pending work, otherwise NEVER_NS.
+        """When `on_tick` must next run: NOW_NS if there is urgent work, otherwise NEVER_NS (no deadline).
 
-        Pending work is an outgoing slot migration, a page relocation, or a delayed redirect. Everything else
-        can wait for the infrequent ticks that run even without traffic.
+        Urgent work is migrating slots away, preparing renamed collections for migration, or sending delayed
+        MOVED replies. Other work can wait, because even an idle node calls `on_tick` occasionally.
         """
         is_busy = self._migrator.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS

@@ -58,10 +58,10 @@ class StalenessDetector:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Submit a staleness check to the leader if another shard's slot table conflicts with this shard's.
+        """Ask the leader to check the next queued slot table that suggests that this shard is stale.
 
-        Conflicting tables are queued and submitted one at a time. A table is dropped from the queue if the
-        conflict has disappeared.
+        The queue holds tables from other shards that conflict with this node's table. Only one check runs at
+        a time, and tables that no longer conflict are skipped.
         """
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:

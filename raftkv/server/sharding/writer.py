@@ -40,7 +40,10 @@ class _Sink:
 
 class StepWriter:
     def __init__(self, group: Group, loop: Loop, session: Session) -> None:
-        """Create a writer for `group`. Internal writes have no client, so the slow log shows `session`."""
+        """Create a writer that proposes internal commands to the Raft `group`.
+
+        These commands have no real client, so `session` is a placeholder, which appears in SLOWLOG.
+        """
         self._group = group
         self._loop = loop
         self._session = session

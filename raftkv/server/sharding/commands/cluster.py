@@ -383,7 +383,8 @@ def _read_order(words: list[bytes]) -> tuple[int, int]:
 
 
 def _keys_in(session: Session, slots: range) -> Iterator[Found]:
-    """Yield the keys in `slots`. The snapshot is taken when iteration starts; see `LongReads.enqueue`."""
+    """Yield the keys of database 0 in `slots`, from a snapshot that is taken when iteration starts."""
+    # See `LongReads.enqueue` for why the snapshot is taken late.
     keyspace = session.node.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
     yield from keyspace.scans().keys_in_slots(slots)

@@ -87,7 +87,10 @@ async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: i
 
 
 async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply:
-    """Start the slot migration that `step` describes, and reply when it ends, even after a leader change."""
+    """Start the slot migration `step`, and wait for it to end, even across a leader change.
+
+    Return OK on success, or an error if the migration fails or the wait times out.
+    """
 
     def reply_if_ended(epoch: Reply) -> Reply:
         for ended in _table_of(shards).ended:

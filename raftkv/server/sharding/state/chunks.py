@@ -65,14 +65,14 @@ class _Flushed(Exception):
 def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
     """Return the RocksDB key ranges that hold the data of `slots` in the database `physical_db`.
 
-    The ranges are in migration order: key rows come before their pages and large values.
+    The ranges are in the order in which a migration sends them: keys before their elements and large values.
     """
     prefixes = [bytes((table, physical_db)) for table in _TABLES]
     return [(each + first.to_bytes(2), each + end.to_bytes(2)) for each in prefixes for first, end in slots]
 
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
-    """Return the full row key for `short_key`, by inserting the database byte that a migration omits."""
+    """Convert `short_key`, a row key as sent in a slot migration, to a RocksDB key in `physical_db`."""
     return (
         bytes((layout.LARGE_VALUES if short_key[0] == _SENT_LARGE else short_key[0], physical_db))
         + short_key[1:]
@@ -137,14 +137,18 @@ def make_chunk(
 
 
 def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
-    """True if a target whose copy is at `position` has all rows of the migrating slots, with all changes."""
+    """True if the target of the slot migration `outgoing` has an up-to-date copy of all migrating rows.
+
+    `position` is the target's progress, and `stored` is the source shard's applied state.
+    """
     return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
 
 
 def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
     """Return the index of the last log entry that may have changed the migrating slots.
 
-    It is fixed once the source stops serving them, so writes to other slots cannot delay completion.
+    This is the entry at which the source shard stopped serving the slots, or the last applied entry if it
+    still serves them. Later writes to other slots therefore cannot delay the end of the migration.
     """
     return outgoing.release_index or stored.index
 
@@ -180,10 +184,10 @@ def _changed_keys(
 ) -> Iterator[bytes | None]:
     """Yield the keys of the rows that a slot migration must resend because they were modified.
 
-    The Raft log is searched from `position`, the progress of the target's copy.
+    Reads about `available_bytes` of the Raft log, starting at `position`, the target shard's progress. For
+    each log entry, yields the already copied row keys that it changed (without the database byte), then None.
 
-    The keys omit the database byte. None marks the end of each entry. About `available_bytes` of the
-    log are read. Raises Compacted if an entry is gone, and _Flushed if an entry cleared the database.
+    Raises Compacted if a required entry is no longer in the log, and _Flushed if one cleared the database.
     """
     physical_db = stored.database_map.of(0)
     table_starts = [bytes((table, physical_db)) for table in _TABLES]

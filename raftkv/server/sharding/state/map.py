@@ -211,7 +211,10 @@ class SlotMap:
         }
 
     def report_for(self, number: int) -> ShardReport | None:
-        """Return the latest report of shard `number`, or a placeholder. None if the shard is unknown."""
+        """Return the latest status report of shard `number`, or None if the shard is unknown.
+
+        A shard that has not reported yet gets a placeholder in which all nodes are unreachable.
+        """
         if (report := self._reports.get(number)) is not None:
             return report
         listed = self.shard_list.find(number)

@@ -85,27 +85,27 @@ class Relocate(Struct, array_like=True, tag=True):
 
 
 class Register(Struct, array_like=True, tag=True):
-    """On shard 1: adds a shard to the shard list, or updates its node addresses."""
+    """An internal write on shard 1 that adds a shard to the cluster's shard list or updates its addresses."""
 
     shard: ListedShard
 
 
 class CopyList(Struct, array_like=True, tag=True):
-    """On shards other than shard 1: stores a newer revision of the shard list, which shard 1 maintains."""
+    """An internal write that updates a shard's copy of the cluster's shard list, which shard 1 maintains."""
 
     shard_list: ShardList
 
 
 class BeginRemoval(Struct, array_like=True, tag=True):
-    """On shard 1: marks shard `number` as leaving so that it receives no more slots."""
+    """An internal write on shard 1 that marks shard `number` for removal, so it receives no more slots."""
 
     number: int
 
 
 class FinishRemoval(Struct, array_like=True, tag=True):
-    """On shard 1: removes shard `number`, which no longer owns slots, from the shard list.
+    """An internal write on shard 1 that deletes shard `number` from the shard list once it owns no slots.
 
-    `claims` are the owners of all slots, as computed by `removal.claims_without`.
+    `claims` records the owner of every slot at the time of the removal.
     """
 
     number: int
@@ -113,9 +113,9 @@ class FinishRemoval(Struct, array_like=True, tag=True):
 
 
 class StopIfStale(Struct, array_like=True, tag=True):
-    """Stops this shard if `peer_table`, another shard's slot table, proves it stale or replaced.
+    """An internal write that takes this shard out of service if it was rolled back or replaced.
 
-    `proofs` has the rules.
+    The evidence is `peer_table`, another shard's slot table. If it proves neither, the write has no effect.
     """
 
     peer_table: SlotTable
@@ -312,7 +312,7 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
 
 
 def is_successor(new: ShardList, old: ShardList) -> bool:
-    """True if the shard list `new` is a later revision than `old`, and has the same group for shard 1.
+    """True if the shard list `new` is a later revision than `old`, and both agree on shard 1's group id.
 
     Only `raftkv shard repair` may replace the Raft group of shard 1.
     """
@@ -323,8 +323,8 @@ def is_successor(new: ShardList, old: ShardList) -> bool:
 def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
     """Return a copy of the slot `table` with its shard list set to `shard_list`.
 
-    An incoming migration is dropped if the list replaces the source's Raft group. The new group could start
-    an identical migration, but the position of the partial copy refers to the old group's log.
+    If the new list replaces the Raft group that is migrating slots to this shard, that migration is dropped,
+    because its progress refers to the old group's log.
     """
     if table.incoming is not None:
         sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
@@ -382,10 +382,11 @@ def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
 
 
 def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
-    """On the source shard, cancel the migration `move`. Return an error if its slots are already released.
+    """On the source shard, cancel the slot migration `move`, record `reason`, and return OK.
 
-    The slots keep the new epoch so that no later migration accepts a delayed message from this one.
+    Return an error if it is too late, because this shard has already stopped serving the slots.
     """
+    # The slots keep the new epoch so that no later migration accepts a delayed message from this one.
     if table.outgoing is not None and table.outgoing.move == move:
         if table.outgoing.is_released:  # the target may already be serving the slots
             return Error("ERR cannot cancel the migration: the slots are already released")
@@ -453,9 +454,9 @@ def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
 
 
 def is_done(table: SlotTable, move: Move) -> bool:
-    """True if the target's slot `table` shows that it received `move`, or a later migration of the slots.
+    """True if the slot migration `move` has already completed, according to the target shard's `table`.
 
-    The target may have since migrated the slots elsewhere.
+    This remains true even if the slots have since migrated to another shard.
     """
     return table.epoch_of(move.slots) >= move.epoch
 
@@ -463,10 +464,11 @@ def is_done(table: SlotTable, move: Move) -> bool:
 def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
     """True if this shard cannot start receiving the slots of `move` yet.
 
-    The shard is busy while it receives another migration, has old rows in the slots, or is still sending
-    them. The last case occurs when slots are migrated back before their arrival was acknowledged. Finishing
-    the old migration afterward would lower the slots' epoch, and the shard could accept their return twice.
+    This is the case while it is receiving another migration, still has leftover rows in these slots, or has
+    not finished its own outgoing migration of any of them.
     """
+    # Slots can be migrated back before their arrival was acknowledged. Finishing the old migration afterward
+    # would lower the slots' epoch, and the shard could accept their return twice.
     is_leaving = table.outgoing is not None and bool(common(move.slots, table.outgoing.move.slots))
     return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)
 
@@ -480,7 +482,7 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> None:
-    """Stop this shard if the peer's slot table in `step` proves that it is stale or was replaced.
+    """Take this shard out of service if another shard's slot table, in `step`, proves it stale or replaced.
 
     The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had migrated.
     """

@@ -28,9 +28,9 @@ NEW_MS: Final = 24 * 3_600_000
 
 
 def table_for_peers(table: SlotTable) -> SlotTable:
-    """Return a compact copy of a slot `table`, which another shard can use to check whether it is stale.
+    """Return a compact copy of the slot `table` to send to other shards, for their own staleness checks.
 
-    The copy omits the node addresses, the ended migrations and the shard list's claims.
+    The copy omits node addresses, past migrations, and the slot owners recorded at the last shard removal.
     """
     shards = tuple(replace(shard, nodes=()) for shard in table.shard_list.shards)
     return replace(table, shard_list=replace(table.shard_list, shards=shards, claims=()), ended=())
@@ -39,10 +39,11 @@ def table_for_peers(table: SlotTable) -> SlotTable:
 def find_proof(
     own: SlotTable, owned: SlotRanges, peer: SlotTable, *, is_first_down: bool, now_ms: int
 ) -> Proof | None:
-    """Return why a shard must stop, given `peer`, another shard's slot table. None if it can continue.
+    """Compare this shard's slot table `own` with another shard's table `peer` to decide if it must stop.
 
-    `own` is the shard's own slot table, and `owned` are the slots that it serves. `is_first_down` is True if
-    the peer gets no response from its shard 1, and reached this node at one of that shard's addresses.
+    Return the reason if this shard was rolled back, was replaced, or is a second shard 1. Otherwise return
+    None. `owned` are the slots that this shard serves. `is_first_down` is True if the peer contacted this
+    node as shard 1 while the shard 1 in its own list is unresponsive.
     """
     # The ids that each list has for the other shard's number.
     id_there = peer.shard_list.id_of(own.shard)

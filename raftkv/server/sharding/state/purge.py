@@ -33,7 +33,10 @@ class Purge:
         self._ranges: list[Range] = []
 
     def find_work(self, keyspace: Keyspace) -> bool:
-        """Return True if rows of abandoned slots remain to be deleted. Skips past ranges that are empty."""
+        """True if any rows remain to be deleted in slots that the shard is not serving, sending or receiving.
+
+        Also advances the purge to the next key range that has such rows.
+        """
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership
             table = read_table(keyspace)

@@ -43,7 +43,10 @@ _NUMBER_MAX: Final = 1 << 55
 
 
 class Relocation(Struct, array_like=True):
-    """The stored progress of moving the pages of renamed collections into the slots of their keys."""
+    """The stored progress of moving renamed collections' B+ tree pages to the hash slots of their new names.
+
+    A RENAME before sharding leaves the pages under the old name's slot, where a slot migration misses them.
+    """
 
     #: The row key at which the scan resumes, without the table and database bytes. None once it is complete.
     cursor: bytes | None = b""
@@ -72,18 +75,19 @@ def begin_relocation(keyspace: Keyspace) -> None:
 
 
 def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
-    """Return the row key prefix of a collection's pages if they are not in the same slot as its key.
+    """Return the row key prefix of a collection's B+ tree pages if they are under the wrong hash slot.
 
-    This happens after a RENAME before sharding. Return None for all other keys.
+    A RENAME before sharding leaves the pages under the old name's slot. Return None if the pages are in the
+    same slot as the key, or if the value has no pages.
     """
     head = head_of(kind, value)
     return None if head is None or head.prefix[:2] == row_key[2:4] else head.prefix
 
 
 def note_renamed(keyspace: Keyspace, key: bytes) -> None:
-    """After a RENAME to `key`, record the new name if the key's pages are stored in another slot.
+    """Queue the just-renamed `key` for relocation if its elements are stored under another hash slot.
 
-    The scan that looks for such keys may already have passed the new name.
+    The background scan for such keys could otherwise miss it, because it may already be past the new name.
     """
     if keyspace.ownership is not None and keyspace.db == 0:
         record = keyspace.record_of(key)
@@ -92,9 +96,9 @@ def note_renamed(keyspace: Keyspace, key: bytes) -> None:
 
 
 def relocate(keyspace: Keyspace) -> None:
-    """Move the next batch of pages of renamed collections into their keys' slots, if any remain.
+    """Do one batch of the work of moving renamed collections' elements to the hash slots of their new names.
 
-    Database 0 must be selected.
+    Do nothing if that work is complete. Database 0 must be selected.
     """
     if (state := read_relocation(keyspace)) is None:
         return
@@ -124,7 +128,10 @@ class _Step:
         self.available_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
-        """Scan from `cursor` for a key whose pages are in another slot, and start relocating them."""
+        """Find the next key from `cursor` whose elements are under the wrong hash slot, and start their move.
+
+        The scan stops early if this step's byte budget runs out, and saves its position for the next step.
+        """
         state = self._state
         first, end = layout.db_range(layout.KEYS, self._physical_db)
         for row_key, row in self._rows.scan(first + cursor, end):
@@ -193,7 +200,11 @@ class _Step:
         return True
 
     def _rows_of(self, prefix: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows under `prefix` with the numbers [first, end), in that order. `end` is positive."""
+        """Yield (row key, value) for a collection's pages numbered [first, end), in ascending order.
+
+        `prefix` identifies the collection. `first` may be negative, because large values are stored under
+        negative page numbers. `end` must be positive.
+        """
 
         def row_key(number: int) -> bytes:
             return layout.page_row_key(self._physical_db, page_row(prefix, number))
@@ -204,6 +215,6 @@ class _Step:
 
 
 def _head_with(prefix: bytes, record: Record) -> Head | None:
-    """Return the header of the collection in `record` if its pages are under `prefix`, else None."""
+    """Return the header of the collection in `record`, or None unless its pages use the row key `prefix`."""
     head = head_of(record.kind, record.value)
     return head if head is not None and head.prefix == prefix else None

@@ -56,7 +56,7 @@ _NO_GROUP: Final = b""
 
 
 class RepairRefused(Exception):
-    """The discovered shards do not form one repairable cluster. The message says what to do."""
+    """Raised if the shards found by `raftkv shard repair` do not form one cluster. The message has advice."""
 
 
 class Survey(Struct, frozen=True):
@@ -112,10 +112,10 @@ RepairStep = SurveyRequest | SharedCopyRequest | Fence | Settle
 
 
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
-    """Sort the shard states `surveys` by shard number, and mark new, empty groups as needing repair.
+    """Return `surveys`, the states reported by the shards, sorted by number and with replacements marked.
 
-    A Raft group that has no shard list, and is in no other shard's list, is assumed to replace a
-    lost shard. The repair treats it like a shard that was restored from a backup.
+    A replacement is a new Raft group started in place of a lost shard: it lists no shards, and no shard
+    lists it. It is marked as `is_restored` so that the repair treats it like a shard restored from a backup.
     """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
     return [
@@ -207,11 +207,12 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
 
 
 def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement, ...]:
-    """Return the Raft groups that earlier repairs have replaced, and those that this repair replaces.
+    """Return a record of each old Raft group that this shard repair or an earlier one has replaced.
 
-    `revision` is the revision of the new shard list. The lists inside restored backups are ignored: a backup
-    may have been restored as a second cluster, in which case the groups it lists still serve the original.
+    `surveys` has the state of each shard. New records get `revision`, the revision of the new shard list.
     """
+    # Ignore the lists in restored backups. A backup may have been restored as a second cluster, in which case
+    # the groups that it lists still serve the original.
     lists = [each.table.shard_list for each in surveys if not each.is_restored]
     ids = {each.group.number: each.group.cluster_id for each in surveys}
     found = [replacement for each in lists for replacement in each.replaced]
@@ -267,10 +268,10 @@ def _open_moves(
     `running` are the slot tables of the intact shards, whose outgoing migrations are checked. `restored` are
     the numbers of the restored shards, and `all_claims` are all known slot ownership records.
 
-    Return the ownership records for the targets of the arrived migrations, and the epochs of all other
-    migrations by (slot, source shard). One arrived slot is proof for the whole migration, because the target
-    may have passed on only some of the slots.
+    Return (arrived, open epochs). `arrived` has ownership records that assign the delivered slots to their
+    targets. The dict maps (slot, source shard) to the migration's epoch for all remaining migrations.
     """
+    # One arrived slot proves that the whole migration arrived: the target may have passed on only some slots.
     newest = _by_slot(all_claims)
     arrived = []
     open_epochs = {}
@@ -289,9 +290,10 @@ def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
     Return its number, or None if no shard has them. An intact shard is preferred so that a restore does not
-    bring back a deleted user or an old password. The last resorts are a pre-sharding backup, which has the
-    oldest users, and a duplicate shard 1 created by mistake, which never had them.
+    bring back a deleted user or an old password.
     """
+    # The last resorts are a pre-sharding backup, which has the oldest users, and a duplicate shard 1 created
+    # by mistake, which never had them.
     ranks = [
         (
             not each.is_restored,
@@ -316,7 +318,7 @@ def complete_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 def slots_by_newest_owner(tables: Sequence[SlotTable]) -> dict[int, SlotRanges]:
-    """Return the slots of each shard by number. A slot's highest epoch in `tables` decides its owner.
+    """Map each shard number to the slots that it owns, according to the latest records in the slot `tables`.
 
     The result can include shards whose own slot table is not among `tables`.
     """

@@ -74,12 +74,13 @@ def make_copy(stored: Keyspace, version: SharedVersion, *, is_first: bool) -> Sh
 
 
 def apply_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
-    """Replace this shard's users and cluster settings with `copy`, unless they are at least as new.
+    """Replace this shard's users and cluster settings with `copy`, which came from shard 1. Return OK.
 
-    Restoring shard 1 rolls back its version numbers and changes its cluster id. The shard list determines
-    which id is current. A copy with that id supersedes any copy with a previous id, and a copy with any other
-    id is rejected with TRYAGAIN.
+    Nothing changes if the stored version is at least as new. Return TRYAGAIN if the copy is not from the Raft
+    group that is currently registered as shard 1.
     """
+    # Restoring shard 1 rolls back its version numbers and changes its cluster id, so a copy with the current
+    # id supersedes any copy with a previous id.
     table = read_table(keyspace)
     first = table and table.shard_list.find(FIRST_SHARD)
     if table is None or first is None or first.cluster_id != copy.version.cluster_id:

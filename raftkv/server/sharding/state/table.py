@@ -71,11 +71,14 @@ class Ended(Struct, frozen=True, array_like=True):
 
 
 class CopyPosition(Struct, frozen=True, array_like=True):
-    """The target's progress in a slot migration: a position in the row scan and one in the source's log.
+    """How much of a slot migration the target shard has received.
 
-    Invariant: the target's copy of a row before `cursor` differs from the source's row only if the source's
-    log changes that row after the position given by `index` and `logged_key`.
+    The source scans the slots' rows in order, and resends rows that its Raft log later changes. `cursor` is
+    the progress of the scan. `index` and `logged_key` are the progress through the log.
     """
+
+    # Invariant: the target's copy of a row before `cursor` differs from the source's row only if the source's
+    # log changes that row after the position given by `index` and `logged_key`.
 
     #: The row key at which the scan resumes. Like `logged_key`, it omits the database byte.
     cursor: bytes
@@ -132,12 +135,18 @@ class ListedShard(Struct, frozen=True, array_like=True):
 
 
 def group_id_of(cluster_id: bytes) -> bytes:
-    """Return the id of a shard's Raft group: its `cluster_id` without any suffix from a repair."""
+    """Return the Raft group id with which a shard's `cluster_id` starts.
+
+    The two are equal unless the shard was once stopped as stale or replaced, which appends a random suffix.
+    """
     return cluster_id[:CLUSTER_ID_BYTES]
 
 
 class Replacement(Struct, frozen=True, array_like=True):
-    """Records that a repair replaced the group `cluster_id` in this `revision` of the shard list."""
+    """Records that `raftkv shard repair` replaced a shard's old Raft group, whose id was `cluster_id`.
+
+    `revision` is the first revision of the shard list that has the new group.
+    """
 
     cluster_id: bytes
     revision: int
@@ -248,7 +257,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return max(max(epochs[first:end]) for first, end in slots)
 
     def with_claim(self, move: Move, owner: int) -> SlotTable:
-        """Return a copy of this table in which the slots of `move` have its epoch, and belong to `owner`."""
+        """Return a copy of this table that assigns the slots of the migration `move` to the shard `owner`.
+
+        The slots' epoch (their ownership version) becomes `move.epoch`.
+        """
         by_slot: list[tuple[int, int, bool]] = []
         for claim in self.claims:
             by_slot += [(claim.epoch, claim.owner, claim.has_arrived)] * (claim.end - claim.first)
@@ -260,9 +272,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
 def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
     """Return the slot ownership records from all `tables`, as one list without duplicates.
 
-    A shard's claims to its own slots come last so that they win a tie in `newest_claims`. Only migrations
-    from a stale shard can cause a tie.
+    Records in which a shard names itself as the owner come last, which makes them win ties when the list is
+    merged by `newest_claims`.
     """
+    # Only migrations from a stale shard can cause a tie.
     found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]
     return [claim for _, claim in sorted(dict.fromkeys(found), key=lambda each: each[0])]
 
