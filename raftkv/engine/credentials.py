@@ -74,7 +74,10 @@ class Secrets:
     """The cluster secrets and certificates that a node has read from files."""
 
     def __init__(self, config: EngineConfig, *, purpose: str = "") -> None:
-        """Read all files. Peers must share both the secret and `purpose`. Raises ConfigError."""
+        """Read the secret and certificate files. Raises ConfigError if one is missing or invalid.
+
+        `purpose` is prefixed to each cluster secret, so only peers with the same `purpose` can authenticate.
+        """
         self._purpose = purpose.encode()
         self._config = config
         self._versions = _file_versions(config)
@@ -92,7 +95,7 @@ class Secrets:
 
     @property
     def for_peers(self) -> tuple[bytes, ...]:
-        """The cluster secrets, prefixed with the purpose, that authenticate peer handshakes."""
+        """The keys for peer handshakes: each cluster secret, prefixed with the constructor's `purpose`."""
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def attach(self, transport: Transport) -> None:

@@ -93,7 +93,11 @@ class PendingDigest:
 
 
 def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
-    """Decode a DIGEST payload, and prepare to hash its key range. `scan(key)` returns the rows from `key`."""
+    """Decode a DIGEST entry's payload, and prepare to hash the key range that it selects.
+
+    `scan(key)` iterates over the rows from `key` on. Without `scan`, nothing is hashed. A missing or invalid
+    payload is treated as an empty `Comparison`.
+    """
     try:
         comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
     except DecodeError as error:

@@ -36,7 +36,7 @@ class GuardedLoop:
     """
 
     def __init__(self, on_failure: _OnFailure) -> None:
-        """`on_failure` may be called on any thread."""
+        """Wrap the running event loop. `on_failure` receives unhandled exceptions, on any thread."""
         self._loop = asyncio.get_running_loop()
         self._on_failure = on_failure
         self._threads: list[SyncWriter | Worker] = []
@@ -70,7 +70,11 @@ class GuardedLoop:
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
-        """Start a thread that calls `sync` on request. `on_synced(ticket)` then runs on the event loop."""
+        """Start a thread that calls `sync` on request, and return its handle.
+
+        Each request carries a sequence number, which is passed to `on_synced` on the event loop after the
+        sync.
+        """
 
         def report(ticket: int) -> None:
             self._loop.call_soon_threadsafe(self.run, on_synced, ticket)

@@ -133,7 +133,8 @@ class Node:
     async def __aenter__(self) -> Self:
         """Lock the data directory, and open or create the log and the state.
 
-        Raises DataDirRefused and StorageFailure, except for read errors and corruption that `start` handles.
+        Raises DataDirRefused if the directory is unusable, and StorageFailure on a disk error. Read errors
+        and recoverable corruption do not raise, because `start` recovers from them.
         """
         check_volume(self.config.data_dir, self.config.data_mount)
         async with self._stack as stack:
@@ -147,7 +148,10 @@ class Node:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop the threads, and close the connections and files. Raises DataDirRefused, StorageFailure."""
+        """Stop the threads, and close the connections and files.
+
+        Raises DataDirRefused if the data directory was moved or replaced, and StorageFailure on a disk error.
+        """
         self.loop.run(self._handle.check_path)  # on macOS, the process must exit before the databases close
         await self._stack.aclose()
 
@@ -159,8 +163,9 @@ class Node:
     async def start(self) -> None:
         """Become a member of the cluster, build the engine, and start to replicate.
 
-        Waits for other nodes indefinitely, but may be canceled. Raises OSError if the peer port
-        can't be opened, DataDirRefused, StorageFailure and RestartNeeded.
+        Waits for other nodes indefinitely, but may be canceled. Raises OSError if the peer port can't be
+        opened, DataDirRefused if the data directory is unusable, StorageFailure on a disk error, and
+        RestartNeeded if reading the log fails.
         """
         application = self._application
         await self._enter_cluster(application.on_waiting)
@@ -319,7 +324,11 @@ class Node:
         self._has_replaced_files = data_dir.has_replaced_files()
 
     async def _reopen_or_rejoin(self, on_waiting: Callable[[str], None]) -> None:
-        """Wait until the files can be opened, or are replaced under a new id; see `health.verification`."""
+        """Keep trying to open the data files, until that succeeds or the node has rejoined without them.
+
+        A node that rejoins gets a new id and empty files. `on_waiting` is called with the reason for the
+        wait.
+        """
         clock = self._environment.clock
         wait_log = WaitLog(on_waiting)
         while self._open_error:
@@ -332,10 +341,11 @@ class Node:
                 self._try_to_open()
 
     async def _rejoin(self, on_waiting: Callable[[str], None]) -> None:
-        """Wait for a new id from the leader, then set the old files aside and open empty ones.
+        """Rejoin the cluster: get a new node id, set the unusable data files aside, and open empty ones.
 
-        Return early and keep the old id if the old files become readable, or if the node cannot rejoin now
-        but a retry may help. Raises DataDirRefused, StorageFailure.
+        Return without rejoining if the old files become readable, or if rejoining is not possible now and the
+        caller should retry. Raises DataDirRefused if the node must not rejoin, and StorageFailure on a disk
+        error.
         """
         path = self._handle.path
         try:
@@ -368,7 +378,10 @@ class Node:
             self._try_to_open()
 
     def _maybe_resume(self, is_last_chance: bool) -> bool:
-        """Retry opening the data files if a retry is due or `is_last_chance`. Return True on success."""
+        """Try to open the data files again, and return True if they are now open.
+
+        The attempt is skipped during the retry delay, unless `is_last_chance` is set.
+        """
         if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
             self._try_to_open()
         return not self._open_error
@@ -393,7 +406,10 @@ class Node:
         return RestartNeeded(str(error))
 
     def _clear_verified_markers(self) -> None:
-        """Remove the VERIFIED markers, so that the next failed read does not count as a repeat failure."""
+        """Remove the marker files that record a recent recovery from a read error.
+
+        A later read error then counts as a new failure, and is verified without delay.
+        """
         with disk_failures(f"removing the marker {VERIFIED_FILE}"):
             for path in (self._data_dir.path, self._data_dir.state_path):
                 (path / VERIFIED_FILE).unlink(missing_ok=True)
@@ -497,7 +513,7 @@ def make_transport(config: EngineConfig, secrets: Secrets, environment: Environm
 
 
 def _has_final_role(core: RaftCore, node_id: int) -> bool:
-    """True if this node's own log shows it as a committed voter, or as a permanent learner."""
+    """True if `node_id` is in the committed membership, and is not a learner awaiting promotion."""
     membership = core.committed_membership
     return node_id in membership.member_ids and membership.staging_of(node_id) is None
 

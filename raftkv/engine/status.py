@@ -124,7 +124,7 @@ ZONE_PATTERN = r"\A[ -~]{0,63}\Z"
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One member of the cluster, as this node sees it. Counters are 0 for the node itself."""
+    """One member of the cluster, as this node sees it. The local node's connection counters are 0."""
 
     node_id: int
     #: The host and the two ports that are advertised to clients.
@@ -319,7 +319,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The request has not started yet, and will only start if the caller keeps polling."""
+    """The admin request cannot start yet, for `reason`. Each poll of its operation tries again."""
 
     reason: str
 

@@ -201,7 +201,7 @@ def has_open_files_below(directory: Path) -> bool:
 
 
 def open_files_count() -> int | None:
-    """Return the number of open files, or None before Linux 6.2. Listing them would take milliseconds."""
+    """Return this process's number of open files, or None before Linux 6.2, which has no fast count."""
     if not IS_LINUX:
         return int(psutil.Process().num_fds())
     return os.stat("/proc/self/fd").st_size or None
@@ -221,9 +221,9 @@ def raise_open_files_limit(needed: int) -> int:
 
 
 def open_tables_max() -> int:
-    """Return how many SST files may stay open: enough for 256 GB, or 32 GB if the open file limit is low.
+    """Return how many SST files RocksDB may keep open: 4096, or 512 if the open file limit is low.
 
-    Any other file must be opened before it is read, which takes several disk reads.
+    This covers about 256 GB or 32 GB of data. Further files are opened on demand, which slows reads.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 4096 if soft == resource.RLIM_INFINITY or soft >= AMPLE_OPEN_FILES else 512
@@ -245,7 +245,7 @@ def enlarge_pipe(descriptor: int, size_bytes: int) -> None:
 
 
 def check_root_is_supported() -> None:
-    """Raise PermissionError unless the OS has the calls that `offline.owner` needs to run safely as root."""
+    """Raise PermissionError except on Linux, the only system where offline tools can safely run as root."""
     if not IS_LINUX:
         raise PermissionError("root can run this command only on Linux: run it as the owner of the files")
 

@@ -58,15 +58,14 @@ def own_cluster_version(version_max: int) -> int:
 
 
 def encode_cluster_version(version: int) -> bytes:
-    """Return the payload of the entry that raises the cluster version to `version`, which must be known."""
+    """Encode the payload of a CLUSTER_VERSION log entry. This release must support `version`."""
     return version.to_bytes(2, "big") + release_of(version).encode()
 
 
 def decode_cluster_version(payload: bytes | None) -> int:
-    """Return the version in an entry's payload or in the state's row. Pass None if the row is missing.
+    """Decode a cluster version from a log entry or a stored row. None (no row) means the first version.
 
-    Raises UnknownClusterVersion. Nodes check for that in `DataDir.prepare_cluster_version`, before they store
-    the entry or row.
+    Raises UnknownClusterVersion if the version is newer than this release supports.
     """
     if payload is None:
         return FIRST_CLUSTER_VERSION

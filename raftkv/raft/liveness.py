@@ -32,7 +32,10 @@ _COUNTED_NS: Final = 50_000_000
 
 
 def stalled_ns_of(tick_gap_ns: int) -> int:
-    """Return how much of a gap between ticks counts as a stall of this process; see `RaftCore.tick`."""
+    """Return how long this process is assumed to have stalled, given the time between two ticks.
+
+    This is 0 for a gap of up to 100 ms, and otherwise the gap minus 50 ms.
+    """
     return tick_gap_ns - _COUNTED_NS if tick_gap_ns > _LATE_TICK_NS else 0
 
 
@@ -101,7 +104,10 @@ def on_busy_follower(state: RaftState, msg: Busy) -> None:
 
 
 def discount_stall(state: RaftState, stalled_ns: int) -> None:
-    """Leader: give each follower `stalled_ns` more to respond, because no heartbeats were sent meanwhile."""
+    """Leader: extend each follower's check-quorum deadline after this process stalled for `stalled_ns`.
+
+    The followers had no heartbeats to respond to during the stall.
+    """
     if not stalled_ns:
         return
     leader = state.leading()

@@ -90,7 +90,7 @@ class RaftLog:
 
     @property
     def boundary_index(self) -> int:
-        """The oldest index whose term is known. Earlier entries were dropped."""
+        """The index of the last compacted entry, whose term is still known. 0 if nothing was compacted."""
         return max(self._boundary.index, self._reader.first_index - 1)
 
     @property
@@ -174,10 +174,10 @@ class RaftLog:
         self.last_term = entry.term
 
     def append_from_leader(self, entries: list[Entry]) -> list[Entry]:
-        """Append the entries that are missing here and return them. The entry before them must match.
+        """Append those of the leader's `entries` that this log does not have, and return them.
 
-        Matching entries and their successors are kept, because an AppendEntries may be stale. Only a
-        conflict truncates the log (Raft Figure 2, AppendEntries 3).
+        The caller must have checked that the logs match before `entries[0]`. The log is truncated only at a
+        conflicting entry, because an AppendEntries may be stale (Raft Figure 2, AppendEntries 3).
         """
         if entries and entries[0].index <= self.last_index:
             entries = self._truncate_at_conflict(entries)

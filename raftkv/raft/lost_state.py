@@ -69,12 +69,13 @@ def _payload_at(log: RaftLog, index: int) -> bytes:
 
 
 def is_from_stale_leader(state: RaftState, msg: AppendEntries) -> bool:
-    """True if the sender's log conflicts with entries committed here, which means that it was deposed.
+    """True if `msg` conflicts with entries committed here because its sender is a deposed leader.
 
-    A later leader committed different entries, and this node received them in a snapshot without any contact
-    with that leader. Example: in Raft Figure 8, S4 follows S5 and receives a snapshot of S2's state from
-    after (c). Raises HistoryDiverged if this cannot explain the conflict, because the sender has committed
-    its conflicting entries, or an earlier leader confirmed this node's entries.
+    This is possible if this node received a later leader's entries in a snapshot, without seeing that
+    leader's term (in Raft Figure 8: S4 follows S5, and gets a snapshot of S2 from after (c)).
+
+    Raises HistoryDiverged if the conflict proves data loss instead: the sender has committed its conflicting
+    entries, or a leader has already confirmed this node's commit index.
     """
     log = state.log
     if not _conflicts(log, msg, log.commit_index):

@@ -120,7 +120,7 @@ class Membership:
         return self.voters == (node_id,) and self.outgoing in ((), (node_id,))
 
     def staging_of(self, node_id: int) -> Staged | None:
-        """Return a learner's entry in `staged`. None if the node does not become a voter automatically."""
+        """Return the pending automatic promotion of the learner `node_id`, or None if there is none."""
         return next((staged for staged in self.staged if staged.node_id == node_id), None)
 
     def address_of(self, node_id: int) -> bytes:
@@ -128,7 +128,7 @@ class Membership:
         return dict(self.addresses).get(node_id, b"")
 
     def drain_permit_of(self, node_id: int) -> int:
-        """Return the token of a member's drain permit, or NO_PERMIT if it has none."""
+        """Return the token that identifies a member's permission to stop, or NO_PERMIT if it has none."""
         return dict(self.drain_permits).get(node_id, NO_PERMIT)
 
 
@@ -281,7 +281,7 @@ def _without(old: Membership, node_id: int) -> Membership:
 
 
 def _trimmed(membership: Membership) -> Membership:
-    """Remove the addresses and drain permits of former members, and references to them in `staged`."""
+    """Return `membership` without the addresses, drain permits and pending replacements of non-members."""
     members = membership.member_ids
     return replace(
         membership,

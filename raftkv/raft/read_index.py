@@ -53,7 +53,11 @@ def begin_round(state: RaftState) -> None:
 
 
 def on_round_ack(state: RaftState, progress: Progress, msg: AppendEntriesReply | HeartbeatReply) -> None:
-    """Record that a follower acknowledged all rounds up to `msg.round`. Raises ProtocolError."""
+    """Record a follower's acknowledgement of the heartbeat rounds up to `msg.round`.
+
+    If that completes a quorum, extend the lease and release pending reads. Raises ProtocolError if the round
+    has not started yet.
+    """
     if msg.round <= progress.acked_round:
         return
     leader = state.leading()
@@ -91,7 +95,7 @@ def read_index(state: RaftState, context: int) -> None:
 
 
 def on_read_index_request(state: RaftState, msg: ReadIndexRequest) -> None:
-    """Leader: answer a follower's request, immediately with a valid lease, otherwise after a round."""
+    """Leader: send a follower a read index, after confirming leadership by lease or heartbeat round."""
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is None:
@@ -142,7 +146,10 @@ def _request_from_leader(state: RaftState, context: int) -> None:
 
 
 def _add_read(state: RaftState, requester: int, context: int) -> None:
-    """Leader: queue a read until a quorum acknowledges a round that was first sent after the request."""
+    """Leader: queue a ReadIndex request until a quorum acknowledges a heartbeat sent after it arrived.
+
+    `requester` is the requesting node's id. The request is rejected if too many are pending.
+    """
     leader = state.leading()
     if len(leader.reads) >= state.config.pending_reads_max:
         _answer(state, requester, context, 0)
@@ -174,7 +181,7 @@ def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
 
 
 def _lease_ns(state: RaftState) -> int:
-    """Return the lease duration, measured from the start of an acknowledged round."""
+    """Return how long the leader's lease lasts from the start of a quorum-acknowledged heartbeat round."""
     promise_ns = min(shortest_timeout_ns(state), state.config.lease_ms_max * NS_PER_MS)
     drifts = [progress.clock_drift_percent for progress in state.leading().progresses.values()]
     return promise_ns * (100 - max([state.config.clock_drift_percent, *drifts])) // 100
@@ -188,7 +195,10 @@ def _release_reads(state: RaftState, leader: LeaderState) -> None:
 
 
 def _answer(state: RaftState, requester: int, context: int, index: int) -> None:
-    """Return a read index to the driver, or send it to the requesting follower. 0 rejects the read."""
+    """Answer the ReadIndex request `context` from node `requester`, which may be this node.
+
+    `index` is the read index, or 0 to reject the request.
+    """
     if requester == state.node_id:
         state.outbox.read_states.append(ReadState(context, index))
         return

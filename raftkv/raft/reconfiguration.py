@@ -59,7 +59,7 @@ def find_memberships(log: RaftLog, base: Membership) -> list[MembershipAt]:
 
 
 def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
-    """Return the memberships among these entries. Raises ProtocolError."""
+    """Decode the MEMBERSHIP entries among `entries`. Raises ProtocolError if one is malformed."""
     return [
         MembershipAt(entry.index, decode_membership(entry.payload))
         for entry in entries
@@ -123,7 +123,11 @@ def is_removed(state: RaftState) -> bool:
 
 
 def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
-    """Start a change and return the id of its entry. Raises NotLeader, ProposalDropped, ChangeRefused."""
+    """Start a membership change, and return the id of its log entry.
+
+    Raises NotLeader if this node is not the leader, ProposalDropped during a leadership transfer, and
+    ChangeRefused if the change is invalid or not possible yet.
+    """
     if state.role is not LEADER:
         raise NotLeader(state.leader_id)
     leader = state.leading()
@@ -154,7 +158,11 @@ def on_committed(state: RaftState) -> None:
 
 
 def on_leader_tick(state: RaftState) -> None:
-    """Leader: promote staged learners, leave if this node was removed, and drop removed followers."""
+    """Leader: advance pending membership changes.
+
+    Stop replicating to removed followers, promote a staged learner that has caught up, and transfer
+    leadership if this node is no longer a voter.
+    """
     leader = state.leading()
     progresses = leader.progresses
     for node_id in [each.node_id for each in progresses.values() if each.has_left(state.now_ns)]:
@@ -168,7 +176,10 @@ def on_leader_tick(state: RaftState) -> None:
 
 
 def _transfer_to_successor(state: RaftState, leader: LeaderState) -> None:
-    """Transfer leadership to a remaining voter. Pause between attempts, so that clients are served."""
+    """As a leader that is being removed, try to transfer leadership to a remaining voter.
+
+    Attempts are two election timeouts apart, because each one blocks writes.
+    """
     is_due = leader.transfer is None and state.now_ns >= leader.next_successor_ns
     if is_due and (successor := choose_successor(state, state.membership.voters)):
         leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns

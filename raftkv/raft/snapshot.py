@@ -31,7 +31,10 @@ def maybe_leave_snapshot(state: RaftState, progress: Progress) -> None:
 
 
 def end_snapshot(state: RaftState, node_id: int, index: int) -> None:
-    """Leader: probe the follower's log from `index` after a snapshot transfer. `index` is 0 on failure."""
+    """Leader: resume probing a follower's log after a snapshot transfer to it has ended.
+
+    `index` is the snapshot's last entry, or 0 if the transfer failed.
+    """
     if state.role is not LEADER:
         return
     leader = state.leading()
@@ -42,7 +45,7 @@ def end_snapshot(state: RaftState, node_id: int, index: int) -> None:
 
 
 def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool:
-    """Replace state and log with a durable snapshot if it is needed. See `RaftCore.restore`.
+    """Accept a received snapshot that ends with the entry `snapshot`. Return True if it must be installed.
 
     If the log has the snapshot's last entry, only the commit index changes: later entries may have been
     acknowledged and must stay. Otherwise the log is too short or conflicts with the snapshot, and is dropped.

@@ -20,7 +20,10 @@ from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferReq
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
-    """Start a transfer, replacing any earlier one. Raises NotLeader, ValueError."""
+    """Start transferring leadership to the node `to`, replacing any transfer in progress.
+
+    Raises NotLeader if this node is not the leader, and ValueError if `to` is not another voter.
+    """
     if state.role is not LEADER:
         raise NotLeader(state.leader_id)
     if to == state.node_id or to not in state.membership.voters:
@@ -78,9 +81,9 @@ def keeps_up(state: RaftState, progress: Progress) -> bool:
 
 
 def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequence[int] = ()) -> int:
-    """Leader: return the best target for a leadership transfer among `candidates`, or NOBODY.
+    """Leader: return the id of the best leadership transfer target among `candidates`, or NOBODY.
 
-    Among equally good followers, those in `avoid` come last, in that order.
+    Among equally good followers, prefer those that are not in `avoid`, then those listed earlier in it.
     """
 
     def rank(progress: Progress) -> tuple[int, ...]:

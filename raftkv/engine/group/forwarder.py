@@ -49,7 +49,7 @@ class Forwarder:
         self._suspect_until_ns = -NEVER_NS
 
     def forward_queued(self, leader_id: int) -> None:
-        """As a follower, send the queued batches to the leader. The last one may wait for more commands."""
+        """As a follower, forward queued writes to the leader, delaying a batch that is still filling."""
         queue = self._queue
         term = self._core.current_term
         wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
@@ -83,7 +83,11 @@ class Forwarder:
                 self._send(keepalive)
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
-        """Remove and return batches lost in a leader change. Flag any that may have hung the leader."""
+        """Remove and return the unanswered batches that were forwarded in a term before `applied_term`.
+
+        They will never be applied. Batches that may have hung the old leader are marked so that they are not
+        retried.
+        """
         lost = self.outbox.take_lost(applied_term)
         for batch in lost:
             if batch.proposed_ns <= self._suspect_until_ns:
@@ -91,7 +95,10 @@ class Forwarder:
         return lost
 
     def cancel_in_flight(self) -> list[PendingBatch]:
-        """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
+        """Cancel all forwarded batches that have no result yet, and notify the leader.
+
+        Return the batches whose clients are still waiting. The caller must reply to those clients.
+        """
         core = self._core
         forwarded = self.outbox.cancel_in_flight()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:

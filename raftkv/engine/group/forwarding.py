@@ -63,7 +63,7 @@ _count_of: Final = itemgetter(2)
 
 @dataclass(slots=True)
 class _Open:
-    """A forwarded batch whose result is not in the log yet. Its clients may already have received a reply."""
+    """A forwarded batch whose result is not in the log yet, with its sequence number and encoding."""
 
     number: int
     batch: PendingBatch
@@ -118,13 +118,11 @@ class ForwardOutbox:
         return self._message(waiting, to)
 
     def resend(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
-        """Return messages that resend the oldest in-flight batches, if there was no progress for a while.
+        """Return the messages that resend in-flight batches after a timeout without progress.
 
-        If the leader runs those and then stalls again, resend all remaining batches together. The leader
-        ignored them because they followed a lost batch, and ignores every new batch until it has them.
-        Resending them in parts would never catch up with a client that keeps writing.
-
-        Return an empty list if no client is waiting. The batches are then resent after the next write.
+        The list is empty if no retry is due or no client is waiting. A retry normally covers the oldest 1 MB.
+        If those batches are applied and progress stops again, the next retry covers all the rest, because the
+        leader ignores every batch after a gap, and partial retries would never catch up with new writes.
         """
         if not self.has_unanswered:
             return []
@@ -165,7 +163,11 @@ class ForwardOutbox:
     def on_applied(
         self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Any]], now_ns: int
     ) -> list[BatchResult]:
-        """Match the replies in an applied entry to the in-flight batches. Return the results, in order."""
+        """Return the results that an applied log entry contains for batches forwarded by this node.
+
+        `term` and `answers` come from the entry, and `replies_in` extracts an answer's client replies.
+        Completed batches are no longer tracked as in flight.
+        """
         results: list[BatchResult] = []
         for answer in answers if term == self._term else ():
             origin = answer.origin
@@ -219,7 +221,10 @@ class ForwardOutbox:
         )
 
     def cancel_in_flight(self) -> list[PendingBatch]:
-        """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
+        """Replace all in-flight batches with a single cancellation for the leader.
+
+        Return the batches whose clients are still waiting. The caller must reply to those clients.
+        """
         if not self._open:
             return []
         unanswered = [waiting.batch for waiting in self._open.values() if not waiting.batch.is_answered]
@@ -259,7 +264,11 @@ class _Sender:
 
 
 class ForwardInbox:
-    """Accepts forwarded batches in sequence on the leader, and parks those of unresponsive followers."""
+    """The leader's receiver for forwarded write batches.
+
+    It accepts each follower's batches in sequence, and sets them aside (*parks* them) while that follower is
+    unresponsive.
+    """
 
     def __init__(self) -> None:
         self._term = 0
@@ -274,10 +283,11 @@ class ForwardInbox:
             self._senders.clear()
 
     def take(self, forward: Forward) -> ForwardedBatch | None:
-        """Accept and decode a batch. Return None for a duplicate, or if an earlier one was lost or dropped.
+        """Accept a follower's forwarded batch if it is the next in sequence, and return it decoded.
 
-        A cancellation is accepted even after such a gap. This node must be the leader of `forward.term`.
-        Raises CorruptEntry.
+        Return None for a duplicate, or if an earlier batch is missing. A cancellation is accepted even if
+        earlier batches are missing. This node must be the leader of `forward.term`. Raises CorruptEntry if
+        the payload is invalid.
         """
         self.enter_term(forward.term)
         source = forward.sender, forward.incarnation
@@ -295,9 +305,10 @@ class ForwardInbox:
         return batch
 
     def on_contact(self, forward: Forward, queue: WriteQueue) -> None:
-        """Mark the sender as responsive, and requeue its parked batches. Call this after `take`.
+        """Mark the sender of `forward` as responsive, and move its set-aside batches back into `queue`.
 
-        A batch that was never accepted does not count, because it may follow a lost cancellation.
+        Call this after `take`. Only keepalives and accepted batches have this effect: any other batch may
+        follow a lost cancellation, and would revive canceled writes.
         """
         sender = self._senders.get((forward.sender, forward.incarnation))
         if sender and (forward.number <= sender.taken_number or forward.number == _KEEPALIVE_NUMBER):
@@ -316,9 +327,10 @@ class ForwardInbox:
             sender.silence_ns += elapsed_ns
 
     def limit_parked(self, *, silence_ns_max: int, bytes_max: int) -> None:
-        """Drop the parked batches of long-unresponsive followers, and the oldest ones beyond `bytes_max`.
+        """Limit the memory used by batches that were set aside because their follower is unresponsive.
 
-        The most recently active follower may exceed `bytes_max`, just as a single command may.
+        Drop a follower's batches after `silence_ns_max` without contact. While the total exceeds `bytes_max`,
+        also drop batches of the least recently active followers, but not of the most recently active one.
         """
         senders = [sender for sender in self._senders.values() if sender.parked]
         size_bytes = 0

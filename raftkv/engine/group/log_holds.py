@@ -56,13 +56,19 @@ class LogHolds:
         return min(held, default=None)
 
     def on_archived(self, index: int, time_ms: int, *, now_ms: int) -> None:
-        """Record that an archive ends at entry `index`. `time_ms` and `now_ms` are in cluster time."""
+        """Record that the log is archived up to entry `index`, with a latest restore point of `time_ms`.
+
+        `now_ms` is the current cluster time.
+        """
         self._complete_ms = min(max(self._complete_ms, time_ms), now_ms)  # cluster time may have been reset
         self.archived_index = index
         self._reported_ns = self._clock.now_ns()
 
     def on_health(self, name: bytes, failure: str | None) -> None:
-        """Record or clear a backup agent's failure. One agent can clear another's only if it is stale."""
+        """Record the error that the backup agent `name` reports, or clear it if `failure` is None.
+
+        An error from a different agent is cleared only if it was last reported over 30 seconds ago.
+        """
         now_ns = self._clock.now_ns()
         if failure or name == self._failed_name or now_ns - self._failed_ns > SILENCE_SECONDS * _SECOND_NS:
             self.failure = failure
@@ -70,7 +76,10 @@ class LogHolds:
             self._failed_ns = now_ns
 
     def on_second(self) -> None:
-        """Expire old backup agent reports. Failures are kept long enough to stay visible in a crash loop."""
+        """Discard a backup agent's progress report after 24 hours, and its error after 10 minutes.
+
+        Errors are kept that long so that they stay visible while an agent is in a crash loop.
+        """
         now_ns = self._clock.now_ns()
         if now_ns - self._reported_ns > REPORT_SECONDS * _SECOND_NS:
             self.archived_index = 0
@@ -78,9 +87,10 @@ class LogHolds:
             self.failure = None
 
     def lag_ms(self, applied_index: int, now_ms: int) -> int:
-        """Return the age of the latest restore point, or 0 if it is recent and has all applied entries.
+        """Return the backup lag: the age of the latest restore point at cluster time `now_ms`.
 
-        The lag thus also grows if the agent of an idle cluster stops, which leaves the archive unchecked.
+        The lag is 0 if the archive includes `applied_index` and the restore point is at most 30 seconds old.
+        The age limit makes a stopped backup agent visible even if there are no writes.
         """
         age_ms = max(0, now_ms - self._complete_ms)
         return age_ms if applied_index > self.archived_index or age_ms > SILENCE_SECONDS * 1000 else 0

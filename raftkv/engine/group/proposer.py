@@ -113,7 +113,11 @@ class Proposer:
         self.limit_to_space(may_add=True, accepts_forwards=True, write_bytes_max=sys.maxsize)
 
     def limit_to_space(self, *, may_add: bool, accepts_forwards: bool, write_bytes_max: int) -> None:
-        """Set the write limits for the current free disk space. Unless `may_add`, adding data fails."""
+        """Set the write restrictions that follow from the free disk space.
+
+        If `may_add` is False, commands that add data fail. If `accepts_forwards` is False, writes forwarded
+        by followers are ignored. A write that needs more than `write_bytes_max` is rejected.
+        """
         self._may_add = may_add
         self._accepts_forwards = accepts_forwards
         self._write_bytes_max = write_bytes_max
@@ -124,21 +128,25 @@ class Proposer:
         self._paused_until_ns = NEVER_NS if self._is_quarantined else until_ns
 
     def set_quarantined(self, is_quarantined: bool) -> None:
-        """Suspend writes and expiry while quarantined, because they could replicate corrupt rows."""
+        """Suspend or resume writes and expiry. A quarantined node could replicate corrupt rows."""
         self._is_quarantined = is_quarantined
         self.pause(self._requested_pause_ns)
 
     def set_blocked_clients(self, wake_blocked: Callable[[], None] | None) -> None:
-        """Call `wake_blocked` after an entry has emptied the queue. Pass None while no client is blocked.
+        """Register the callback that retries blocking commands, or None while no client is blocked.
 
-        The writes that it submits are proposed immediately, so they share that entry's message and fsync.
+        It is called after each proposal that empties the write queue. Any writes that it submits are proposed
+        immediately, so they share that proposal's message and fsync.
         """
         self._wake_blocked = wake_blocked
 
     # -- events -----------------------------------------------------------------------------
 
     def begin_iteration(self) -> bool:
-        """Start an iteration and run any requested expiry. Return True if the last entry left a backlog."""
+        """Start a group iteration, and propose the removal of expired data if that was requested.
+
+        Return True if commands are still queued because they did not fit into the previous log entry.
+        """
         self._batcher.begin_iteration()
         self._iteration_ns = 0
         if self._is_expiry_wanted:
@@ -354,13 +362,13 @@ class Proposer:
         return entry_id
 
     def _maybe_answer_as_reads(self, own: list[tuple[PendingBatch, Answer]], changes: Changes) -> bool:
-        """Skip logging if the new entry's commands were effectively reads: reply now and return True.
+        """Reply to the commands just executed without logging them, if they changed nothing.
 
-        They must have changed nothing, and have seen only committed data, so the whole log must be applied.
-        The lease is checked after they have run, however long that took.
+        Return True if the replies were sent. `own` pairs each batch with its replies, and `changes` is their
+        combined effect. Do not call this if any batch was forwarded: followers get results only from the log.
 
-        The entry must have no forwarded batch, because a follower gets the outcome only from the log. The
-        queue must also be empty, because only applied entries extend the deadlines of queued writes.
+        As for a read, the whole log must be applied, and the lease must still be valid after execution. The
+        write queue must also be empty, because only applied entries extend the deadlines of queued writes.
         """
         core = self._core
         now_ns = self._clock.now_ns()
@@ -379,7 +387,7 @@ class Proposer:
         return True
 
     def _run_batch(self, batch: PendingBatch, time_slice: TimeSlice | None) -> Answer:
-        """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
+        """Run a batch's commands in order until the log entry being built is full. Return their replies.
 
         With `time_slice`, run a few commands at a time, and also stop once that time limit is reached.
         """

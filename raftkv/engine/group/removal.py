@@ -47,12 +47,16 @@ class RemovalBudget:
         return self._owed_count >= CLEANUP_COUNT_MAX * _ROWS_PER_ITEM
 
     def on_written(self, rows_count: int) -> None:
-        """Record an entry whose commands have changed this many rows."""
+        """Record that clients wrote `rows_count` rows. If expiry is behind, it must remove as many more."""
         if self._is_behind:
             self._owed_count += rows_count
 
     def on_removed(self, cleanup_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
-        """Update the budget after an expiry entry. `has_more` is True if expired data remains."""
+        """Adjust the pace of expiry after building a log entry that removes expired data.
+
+        The entry was allowed to remove `cleanup_count` items, changed `rows_count` rows, and took `took_ns`
+        to build. `has_more` is True if expired data remains.
+        """
         if has_more:
             fitting_count = cleanup_count * _SLICE_NS // max(took_ns, 1)
             self._slice_count = max(_SLICE_COUNT_MIN, min(fitting_count, _SLICE_COUNT_MAX))

@@ -137,9 +137,9 @@ class LogRetention:
         return has_dropped
 
     def _held_index(self) -> int:
-        """Return the index after which backups and snapshot transfers need the log, or else the last index.
+        """Return the highest log index that can be compacted without breaking a backup or snapshot transfer.
 
-        A reader whose next entry is already dropped does not count, because it can't use this log.
+        This is the last index if none is in progress. Any that need an already compacted entry are ignored.
         """
         index = self._log.last_index
         if (first_held := self.holds.first_held(self._log.first_index)) is not None:
@@ -171,17 +171,18 @@ class LogRetention:
 
 
 class _End(NamedTuple):
-    """The last entry of a segment, and the log's `appended_bytes` after it."""
+    """The end of a log segment: its last index, and the total bytes appended to the log up to there."""
 
     last_index: int
     offset: int
 
 
 class Segments:
-    """Converts sizes to log indexes without reading entries, by recording the log size at each flush.
+    """Computes the index up to which the Raft log must be compacted to reach a given size.
 
-    The entries between two such points are a segment. Only whole segments are dropped, because freeing their
-    space takes work. No method drops anything: each query returns the last index to drop, or 0 for none.
+    To avoid reading entries, it records the log's last index and size at each state flush. The entries
+    between two such records are a *segment*. Queries round to whole segments, because each compaction takes
+    work, and return the last index to drop, or 0 for none. The log itself is never modified.
     """
 
     def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
@@ -200,7 +201,7 @@ class Segments:
         self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
 
     def end_segment(self) -> None:
-        """End a segment at the last entry, discard the dropped segments, and merge small ones."""
+        """Add a segment boundary at the end of the log, forget compacted segments, and merge small ones."""
         first = self._first_end()
         newest = _End(self._log.last_index, self._log.appended_bytes)
         bytes_min = (newest.offset - first.offset) // _SEGMENTS_COUNT
@@ -212,7 +213,7 @@ class Segments:
         self._ends = [*ends, newest]
 
     def round_down(self, index: int) -> int:
-        """Return the last segment end at or before `index`."""
+        """Round the log index `index` down to the last index of a segment. Return 0 if there is none."""
         return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
 
     def keeping_at_least(self, size_bytes: int) -> int:
@@ -232,5 +233,5 @@ class Segments:
         return next((end.last_index for end in self._ends if end.offset >= offset), self._log.last_index)
 
     def _first_end(self) -> _End:
-        """Return the end of the last segment that is completely dropped."""
+        """Return the latest segment boundary that precedes the first entry still in the log."""
         return max(end for end in self._ends if end.last_index < self._log.first_index)

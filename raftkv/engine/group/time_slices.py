@@ -52,9 +52,10 @@ class LongPipelines:
         self._batch_number = 0
 
     def begin_batch(self, batch: PendingBatch, now_ns: int) -> TimeSlice | None:
-        """Record that a batch is about to run. Return its time slice, or None if it may fill the entry.
+        """Record that a batch is about to run, and return its time limit, or None for no limit.
 
-        While `by_client` is empty, the call can be skipped for up to `LONG_PIPELINE_COUNT` commands.
+        A batch is limited if it is part of a long pipeline and other clients wrote recently. While no
+        pipeline is tracked, the call can be skipped for batches of at most `LONG_PIPELINE_COUNT` commands.
         """
         if not self.by_client and max(map(itemgetter(2), batch.waiters)) <= LONG_PIPELINE_COUNT:
             return None

@@ -17,7 +17,7 @@ _ids_in = attrgetter("voters", "outgoing", "learners")
 
 
 class Transitions:
-    """Logs Raft transitions, and tracks the last leader and last peer contacts in order to explain them."""
+    """Logs role, leader and membership changes. Tracks peer contact times to report election causes."""
 
     def __init__(self, core: RaftCore, config: EngineConfig) -> None:
         self._core = core

@@ -99,7 +99,10 @@ class Writes:
 
     @property
     def is_empty(self) -> bool:
-        """True if no write is queued, proposed or forwarded, ignoring those of unresponsive followers."""
+        """True if no write is queued, proposed or forwarded.
+
+        Writes that the leader has set aside because their follower is unresponsive do not count.
+        """
         return not (self.queue.has_any or len(self._pending) or self._outbox.size_bytes)
 
     # -- queue ------------------------------------------------------------------------------
@@ -126,7 +129,10 @@ class Writes:
         return batch
 
     def maybe_make_space(self, *, for_pipeline: bool = False) -> bool:
-        """Release the memory charged to completed batches. Return True if the queue accepts more commands."""
+        """Release the memory charged to completed batches. Return True if the queue accepts more commands.
+
+        `for_pipeline` applies the lower limit for clients that already have pending writes.
+        """
         if not self._queue_bytes_max:
             return False
         bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
@@ -236,7 +242,10 @@ class Writes:
             batch.reject()
 
     def on_snapshot(self, last: EntryId) -> None:
-        """Time out the in-flight writes, because a snapshot does not record which of them it includes."""
+        """Time out the in-flight writes after installing a snapshot that ends with the entry `last`.
+
+        Their outcome is unknown, because a snapshot does not record which writes it includes.
+        """
         self._applied_term = last.term
         self._give_up()
         self._pending.pop_all()
@@ -269,9 +278,11 @@ class Writes:
         self._forwarder.on_tick()
 
     def _shortening_ns(self) -> int | None:
-        """Return how much to shorten the deadlines of queued writes, or None if the writes can proceed.
+        """Return how much earlier queued writes time out while they cannot be sent to a leader.
 
-        Blocked writes wait only for `leader_wait_ms`, and that wait restarts after each leader change.
+        Such writes wait for `leader_wait_ms` instead of `request_timeout_ms`. Return None if the normal
+        deadline applies: this node is the leader, has caught up with the leader, or has only just found a new
+        leader.
         """
         core = self._core
         config = self._settings.config
@@ -298,9 +309,10 @@ class Writes:
     # -- disk space -------------------------------------------------------------------------
 
     def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int, write_bytes_max: int) -> None:
-        """Limit writes according to free disk space, which must fit a full queue; see `health.disk_space`.
+        """Set the write restrictions that follow from the free disk space; see `health.disk_space`.
 
-        While `queue_bytes_max` is 0, the queue counts as full, which applies backpressure to the senders.
+        `pressure` selects which commands are rejected. `write_bytes_max` limits a single write, and
+        `queue_bytes_max` the write queue. A queue limit of 0 makes all new writes wait.
         """
         self.disk_pressure = pressure
         accepts_forwards = pressure is not DiskPressure.FULL and queue_bytes_max != 0

@@ -72,7 +72,7 @@ class ClockDriftDetector:
 
     @property
     def check_due_ns(self) -> int:
-        """The deadline for the next `check`. A later check must allow for more drift, and may miss a jump."""
+        """The monotonic time by which `check` must run again to reliably detect small clock jumps."""
         return self._now_ns + self._gap_ns_max + TICK_NS
 
     def check(self) -> Fault | None:

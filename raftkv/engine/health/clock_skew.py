@@ -38,7 +38,7 @@ class ClockSkewDetector:
         self.lead_ms = 0
 
     def on_tick(self) -> None:
-        """Sample the clock skew at most every 200 ms, and update `errors_ms` and `lead_ms`."""
+        """On the leader, sample each member's clock skew and how far cluster time is ahead, every 200 ms."""
         group = self._group
         elapsed_ns = group.clock.now_ns() - self._sampled_ns
         if elapsed_ns < _SAMPLE_NS:

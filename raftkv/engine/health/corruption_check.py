@@ -72,9 +72,11 @@ class Digest(Struct, frozen=True, array_like=True):
 
 
 def _without_majority(state: Comparison, results: Mapping[int, object]) -> Comparison:
-    """Return `state` with suspects and disputed nodes updated for a range without a conclusive majority.
+    """Return `state` updated for a key range on whose digest no trusted majority agrees.
 
-    `results` maps each node id to its digest of the range.
+    `results` maps node ids to digests. Nothing changes if all nodes agree, apart from those already suspected
+    of corruption. Nodes that appear to have copied a suspect's data become suspects too. If there are none,
+    all nodes in `results` are marked as disputed.
     """
     others = results.keys() - state.suspects
     if len({results[each] for each in others}) <= 1:
@@ -127,12 +129,12 @@ class CorruptionCheck:
         self._update_quarantine()
 
     def on_request(self, _request: bytes) -> bytes:
-        """Return this node's encoded `Digest` for the leader. Its index is 0 while it is being computed."""
+        """Return this node's encoded `Digest` for the leader, or one with index 0 if it is not ready."""
         return msgpack.encode(self._answers.get(self._node_id, Digest(0)))
 
     @property
     def tick_due_ns(self) -> int:
-        """The deadline for hashing the next batch of rows. An urgent check requests regular ticks."""
+        """The monotonic time at which to hash more rows: immediately while confirming a mismatch."""
         if self.comparison.is_urgent:
             return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
@@ -158,7 +160,10 @@ class CorruptionCheck:
                 self._lead(now_ns - self._taken_ns)
 
     def _take(self, pending: PendingDigest, now_ns: int) -> None:
-        """Start working on a new DIGEST entry, and release the read view of the previous entry."""
+        """Switch to hashing the key range of a newly applied DIGEST entry, abandoning the previous range.
+
+        Raises StateCorrupted if the entry confirms that this node's data is corrupt.
+        """
         state = self.comparison = self._applied_comparison()
         self._taken = pending
         self._taken_ns = now_ns
@@ -217,9 +222,10 @@ class CorruptionCheck:
     # -- the leader -------------------------------------------------------------------------
 
     def _lead(self, age_ns: int) -> None:
-        """On the leader, start a pass, request missing digests, or compare the collected digests.
+        """As the leader, take the next step of the consistency check.
 
-        `age_ns` is the time since the last DIGEST entry.
+        Start a new pass over all keys, request the missing digests of the current key range, or compare the
+        collected digests. `age_ns` is the time since the last DIGEST entry.
         """
         state = self.comparison
         core = self._group.core
@@ -287,7 +293,11 @@ class CorruptionCheck:
         )
 
     def _is_conclusive(self, state: Comparison, agreeing: frozenset[int]) -> bool:
-        """True if `agreeing` has all voters, or a majority not counting nodes with an unverified snapshot."""
+        """True if the nodes in `agreeing`, whose digests match, suffice to establish the correct data.
+
+        They must include all voters, or form a quorum without the nodes whose data came from a snapshot and
+        has not been verified since.
+        """
         core = self._group.core
         return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing
 

@@ -183,7 +183,11 @@ class DiskSpaceMonitor:
         writes.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
 
     def _leader_pressure(self, peers: list[PeerStatus], now_ns: int) -> DiskPressure:
-        """Return this leader's disk pressure, ignoring an increase while a leadership transfer is likely."""
+        """Return the leader's own disk pressure, for deciding which writes to reject.
+
+        A recent increase is ignored if a healthier follower can take over, so that writes are not rejected
+        just before a leadership transfer.
+        """
         own = self.space.disk_pressure
         if not own or now_ns >= self._changed_ns + CONFIRMATION_NS[PRIORITIES[own]] + _TRANSFER_WAIT_NS:
             return own

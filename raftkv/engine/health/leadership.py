@@ -128,7 +128,10 @@ class Leadership:
         return better
 
     def _observe(self, fault: Priority, peer: PeerStatus, now_ns: int) -> bool:
-        """Record that `peer` is free of `fault`. Return True once that has held long enough to transfer."""
+        """Record an observation that the follower `peer` does not share this leader's `fault`.
+
+        Return True once the follower has been healthier for long enough to transfer leadership to it.
+        """
         core = self._group.core
         evidence = self.evidence[fault, peer.node_id]
         if fault is Priority.STALLED_DISK and not self._disk.is_hanging:
@@ -166,7 +169,10 @@ class Leadership:
         return self._attempted_ns is None or now_ns - self._attempted_ns >= pause_ns
 
     def _check_commits(self, now_ns: int) -> None:
-        """Step down if commits are stalled. A transfer would not work, because its target must catch up."""
+        """Step down as the leader if commits are stalled and the other voters could commit without it.
+
+        A regular leadership transfer would not work, because it waits for replication to the target.
+        """
         core = self._group.core
         commits = self._commits
         if now_ns >= self._stepped_down_until_ns:

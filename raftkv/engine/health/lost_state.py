@@ -24,9 +24,11 @@ class LostStateDetector:
         self._stored_commit_index = group.core.commit_index
 
     def on_messages(self, messages: list[Message]) -> None:
-        """Deliver Raft messages to the group, and write a marker if they reveal lost or diverged state.
+        """Deliver Raft messages to the group, and record on disk any data loss that they reveal.
 
-        Raises ProtocolError, HistoryDiverged, RestartNeeded, StorageFailure.
+        Raises RestartNeeded if this node has lost acknowledged entries, HistoryDiverged if the leader's log
+        conflicts with committed entries, ProtocolError for an invalid message, and StorageFailure on a disk
+        error.
         """
         try:
             self._group.on_messages(messages)

@@ -70,7 +70,11 @@ class HealthMonitor:
         self._report(self._faults(group.clock.now_ns()))
 
     def on_tick(self) -> None:
-        """Run all detectors. Call before the group's tick, which relies on the clock. Raises ClockBroken."""
+        """Run all fault detectors, report the results, and give up leadership if necessary.
+
+        Call this before `Group.on_tick`, so that the clock is checked before Raft uses it. Raises ClockBroken
+        if the monotonic clock went backward.
+        """
         self.check_clock()
         group = self._group
         now_ns = group.clock.now_ns()
@@ -131,7 +135,7 @@ class HealthMonitor:
 
     @property
     def tick_due_ns(self) -> int:
-        """The deadline for the next tick. Regular ticks continue during an fsync or a fault."""
+        """The monotonic deadline for the next tick: immediately during an fsync or while tracking a fault."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
         return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns

@@ -58,7 +58,11 @@ class SlowDiskDetector:
         self.is_slow = False
 
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
-        """Update `sync_ms` and `is_slow` from recent fsyncs. Idle time is not evidence of a slow disk."""
+        """Update this node's typical fsync latency, and set `is_slow` if it stays far above the majority's.
+
+        Followers take the majority's latency from the leader's `report`. Time after the last fsync does not
+        count toward the duration of a slowdown.
+        """
         disk = self._disk
         self.sync_ms = disk.typical_sync_ms
         if self._core.role is not LEADER:

@@ -13,7 +13,7 @@ from raftkv.raft.types import CAMPAIGNS_LATE, NEVER_CAMPAIGNS, PRIORITY_MAX, REF
 
 
 class Priority(IntEnum):
-    """A node's leadership priority, named after its worst fault. Higher is better."""
+    """Leadership priority, determined by the node's most severe fault. Higher is better."""
 
     HEALTHY = PRIORITY_MAX
     SLOW_DISK = 90

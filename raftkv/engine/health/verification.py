@@ -39,7 +39,7 @@ def retry_pause_ns(failing_ns: int) -> int:
 
 
 class StateVerifier:
-    """Verifies the state files on a thread after a read error, while the node runs without its data."""
+    """Verifies the state files on a thread after a read error. Meanwhile the node serves no requests."""
 
     def __init__(
         self, node_id: int, disks: Disks, group: Group, snapshots: SnapshotManager, loop: Loop
@@ -74,7 +74,11 @@ class StateVerifier:
             self._tables = verify_table_list(self._path, self._durable_index)
 
     def _continue(self, failure: StorageFailure | None = None) -> None:
-        """Handle the result of `_verify_next`: give up, retry later, verify the next file, or restart."""
+        """Take the next verification step. `failure` is the previous step's error, if any.
+
+        Verify the next file, or retry later after a failure. Raises RestartNeeded once all files have passed.
+        A sole voter cannot resync, so it raises on any failure other than a read error.
+        """
         group = self._group
         if not self._disks.kv_store.corruption:
             return

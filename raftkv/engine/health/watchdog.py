@@ -82,7 +82,10 @@ class Watchdog:
         self._socket.setblocking(False)
 
     def on_tick(self, due_ns: int, term: int, leader_id: int) -> None:
-        """Send the watchdog a heartbeat with the next tick's deadline. Also call on term or leader change."""
+        """Publish the next tick's deadline, the term and the leader to the watchdog process.
+
+        Call this after each tick, and whenever the term or the leader changes.
+        """
         _SHARED.pack_into(self._memory, 0, due_ns, term, leader_id, b"")
 
     def on_script(self, name: bytes) -> None:
@@ -240,7 +243,11 @@ def _pop_setup(received: bytearray) -> WatchdogSetup | None:
 
 
 async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> None:
-    """Run the watchdog until the parent closes `setups`, or has to be killed."""
+    """Monitor the parent's event loop: report it to peers while it is busy, and kill it if it hangs.
+
+    `memory` holds the parent's next tick deadline, and `setups` delivers configuration updates. Return once
+    the parent has closed that socket, exited or been killed.
+    """
     interval_ns = min(config.heartbeat_interval_ms * 1_000_000 // 2, _INTERVAL_NS_MAX)
     sender = BusySender()
     pending: WatchdogSetup | None = None
