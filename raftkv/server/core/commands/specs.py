@@ -162,9 +162,10 @@ def unsupported(
 
 
 def flagged_local(spec: CommandSpec, flag: str) -> CommandSpec:
-    """Return `spec` with the `flag` "write" or "readonly", but still run locally by the client's node.
+    """Return a copy of `spec` that reports `flag` ("write" or "readonly") but runs on the receiving node.
 
-    This is for commands that have the flag in Redis but use no data here, such as LOLWUT.
+    These flags normally make a command run as a Raft write or read. Commands such as LOLWUT have one in
+    Redis, but access no data.
     """
     return replace(spec, flags=spec.flags | {flag}, is_local=True)
 
@@ -190,10 +191,9 @@ def container(
 
 
 def join_commands(*specs: CommandSpec) -> tuple[CommandSpec, ...]:
-    """Return the top-level commands among `specs`.
+    """Attach each subcommand in `specs`, such as `raft|shard`, to its parent. Return the top-level commands.
 
-    A subcommand such as `raft|shard` is added to its parent command instead so that a feature can extend a
-    command that another feature declares.
+    This lets one feature add subcommands to a command that another feature declares.
     """
     added: defaultdict[bytes, list[CommandSpec]] = defaultdict(list)
     for spec in specs:

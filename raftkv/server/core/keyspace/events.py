@@ -76,7 +76,8 @@ class Events:
         """Emit the keyspace events of the write command that has just run, in Redis's order.
 
         If the handler did not call `notify`, each changed key emits `declared`, the event in the
-        command's spec. `new` and `del` are added for created and emptied keys. Raises TooLarge.
+        command's spec. `new` and `del` are added for created and emptied keys. Raises TooLarge if the events
+        exceed the write size limit.
         """
         if declared is None and not self._notified:
             return
@@ -129,7 +130,7 @@ class Events:
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
         """Record the old type of a changed key, and emit `expired` if its old value had expired.
 
-        `record` must still hold the key's old state. Raises TooLarge.
+        `record` must still hold the key's old state. Raises TooLarge at the write size limit.
         """
         has_expired = 0 < record.expires_ms <= now_ms
         self._old_kinds.setdefault(record.row_key, ABSENT if has_expired else record.kind)
@@ -139,7 +140,8 @@ class Events:
     def add(self, event: bytes, db: int, key: bytes) -> None:
         """Queue a keyspace notification for `key`, if `notify-keyspace-events` enables its class.
 
-        `event` is the class letter and the event's name, such as b"l:lpush". Raises TooLarge.
+        `event` is the class letter and the event's name, such as b"l:lpush". Raises TooLarge if the event
+        exceeds the write size limit.
         """
         if event[0] in self._classes:
             self._rows.hold(_EVENT_BYTES + len(key))

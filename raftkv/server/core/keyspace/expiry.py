@@ -60,12 +60,11 @@ class Expiries:
         """Return up to `count_max` keys that have expired by `time_ms`, grouped by physical database.
 
         `physical_dbs` must name all databases that have rows in this index.
-
-        RocksDB visits tombstones one by one, so the scan is bounded on both sides. It starts at the earliest
-        known expiry. It ends soon after `time_ms`, because every TTL refresh leaves a tombstone in the
-        future, which would be revisited for each short-lived key. A scan that finds nothing doubles the
-        lookahead, so an idle node scans less and less often.
         """
+        # RocksDB visits tombstones one by one, so the scan is bounded on both sides. It starts at the
+        # earliest known expiry. It ends soon after `time_ms`, because every TTL refresh leaves a tombstone in
+        # the future, which would be revisited for each short-lived key. A scan that finds nothing doubles the
+        # lookahead, so an idle node scans less and less often.
         expired: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:
             return expired

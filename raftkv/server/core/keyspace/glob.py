@@ -53,7 +53,8 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
     """Translate a glob `pattern` into regular expression source.
 
-    To compile the result without DOTALL, pass a newline as `stop` so that `*` never matches a newline.
+    By default, the result must be compiled with re.DOTALL. If `*` must not match newlines, pass a newline as
+    `stop` and compile without that flag.
 
     Raises CommandError if the pattern is too long.
     """

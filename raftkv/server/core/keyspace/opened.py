@@ -21,7 +21,10 @@ class Closable(Protocol):
     """A collection whose changes are held in memory until `close`; see `types.collections.Collection`."""
 
     def close(self) -> None:
-        """Write the changes that were held in memory to the keyspace. Raises TooLarge, TooSlow."""
+        """Write the changes that were held in memory to the keyspace.
+
+        Raises TooLarge at the write size limit, and TooSlow after the request's deadline.
+        """
 
 
 class OpenCollections:
@@ -39,13 +42,16 @@ class OpenCollections:
     def close(self, key: bytes) -> None:
         """If the script holds the collection at `key` in memory, write its changes and release it.
 
-        Raises TooLarge, TooSlow.
+        Raises TooLarge at the write size limit, and TooSlow after the request's deadline.
         """
         if (collection := self.by_key.pop(key, None)) is not None:
             collection.close()
 
     def close_all(self) -> None:
-        """Write the changes of all open collections, and release them. Raises TooLarge, TooSlow."""
+        """Write the changes of all collections that the script holds in memory, and release them.
+
+        Raises TooLarge at the write size limit, and TooSlow after the request's deadline.
+        """
         collections = self.by_key
         self.by_key = {}
         for collection in collections.values():

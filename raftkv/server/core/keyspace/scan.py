@@ -37,8 +37,8 @@ class KeyScans:
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
 
-        The function uses the records of `db_cache` that are not newer than the log entry `index`. With
-        `joins`, it also reads large strings in full.
+        The function reads from `db_cache` unless the cached value is newer than the log entry `index`. For a
+        large string, it returns the content if `joins` is True, and otherwise only the metadata.
         """
         find = self.pending.view()
         buckets = db_cache.buckets
@@ -69,7 +69,7 @@ class KeyScans:
     def all_keys(self) -> Iterator[Found]:
         """Iterate over (key, type, size) for all keys in storage order, using a snapshot taken now.
 
-        Expired keys are included as ABSENT because callers count rows to decide when to pause.
+        Expired keys are yielded with the type ABSENT so that the caller can pause while skipping many.
         """
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
@@ -104,9 +104,8 @@ class KeyScans:
     def keys_from_anywhere(self, drawn: int, count: int) -> Iterator[Found]:
         """Iterate over (key, type, size) from a random position, for RANDOMKEY, using a snapshot taken now.
 
-        The result has at least `count` live keys, if that many exist. The random number `drawn` selects a
-        slot, and a hash within the next non-empty slot, so the probability of a slot or key is proportional
-        to the gap before it.
+        The result has at least `count` live keys, if that many exist. The random number `drawn` selects the
+        starting slot and key hash. Keys that follow a large gap in the storage order are more likely.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
@@ -174,10 +173,10 @@ def page_of(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows for one SCAN reply from `stored`, then set `position` to the next cursor.
 
-    The reply ends after `count` rows, or when `has_space` rejects the size of a key. Rows with the same slot
-    and hash stay together, because these two form the cursor. The cursor is never 0 while rows remain,
-    because a row with slot 0 and hash 0 is always in the first reply.
+    The reply ends after `count` rows, or when `has_space` returns False for a key's length. A cursor consists
+    of a slot and a key hash, so rows that share both are never split across replies.
     """
+    # The next cursor is never 0 while rows remain: a row with slot 0 and hash 0 is in the first reply.
     last = b""
     for taken, row in enumerate(stored):
         row_key = row[0]

@@ -56,7 +56,8 @@ class MovedSlots:
     def read_keys(self) -> set[bytes] | None:
         """Return the keys in the migrated slots for client-side cache invalidation, or None if too many.
 
-        Keys that `KeyListeners.changed_keys` reports for the same entries are left out.
+        Keys that the same log entries wrote, and that this shard serves, are left out because they are
+        invalidated as ordinary writes.
         """
         prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
         keys = set()
@@ -180,9 +181,9 @@ class KeyListeners:
     ) -> tuple[set[bytes] | None, bool]:
         """Find the keys to invalidate in client-side caches after `changes` were applied.
 
-        Return the set of keys, or None for all keys, and True if expiry is among the causes. The set includes
-        keys that expired since `before_ms`, the cluster time before the changes, and hashes with expired
-        fields, because reads treat expired data as missing even before a later log entry deletes it.
+        Return (keys, has_expired). `keys` is None if everything must be invalidated. `has_expired` is True if
+        some keys are included because of expiry: keys that expired since `before_ms`, the cluster time before
+        the changes, and hashes with expired fields. Reads treat these as gone even before they are deleted.
         """
         keys = set()
         now_ms = keyspace.expiry_cutoff_ms
@@ -299,7 +300,10 @@ class Watch:
         self.is_broken = False
 
     def add(self, keyspace: Keyspace, key: bytes) -> None:
-        """Watch a key in the selected database. Raises ExpiryPending in the same case as `Keyspace.find`."""
+        """Watch `key` in the selected database.
+
+        Raises ExpiryPending if the key has expired by this node's clock, but not yet by cluster time.
+        """
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)
             self._listeners.count_watched(len(self.guards) - 1, len(self.guards))
@@ -323,7 +327,7 @@ class Watch:
         )
 
     def end(self) -> None:
-        """Unwatch all keys. From now on, this watch counts as if one of its keys had changed."""
+        """Unwatch all keys, and mark the watch as broken so that an EXEC that still uses it aborts."""
         for db, key in self.guards:
             self._listeners.remove(db, key, self._on_change)
         self._listeners.of_databases.pop(self._on_databases, None)

@@ -24,7 +24,10 @@ class StringValue:
     __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
 
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
-        """Load the string at `key`. Raises WrongType and ExpiryPending."""
+        """Load the string at `key`.
+
+        Raises WrongType for another type, and ExpiryPending if the key has expired only by the local clock.
+        """
         record = keyspace.find(key)
         if record is not None and record.kind not in (STRING, LARGE_STRING):
             raise WrongType
@@ -73,7 +76,7 @@ class StringValue:
         self._keyspace.rows.check_space(len(self.changed) * CHUNK_BYTES)
 
     def save(self) -> None:
-        """Write the changed string to the keyspace. The key keeps its expiry. Raises TooLarge."""
+        """Store the changed string, keeping the key's expiry. Raises TooLarge at the write size limit."""
         keyspace = self._keyspace
         head = self._head
         if head is None:

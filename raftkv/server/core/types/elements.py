@@ -33,7 +33,10 @@ _NEW: Final = bytes((LISTPACK,))
 
 
 def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
-    """Return a key's record, or None if it is missing. Raises WrongType, ExpiryPending."""
+    """Return the record of the collection at `key` without decoding it, or None if the key is missing.
+
+    Raises WrongType if its type is not `kind`, and ExpiryPending if it has expired only by the local clock.
+    """
     if key in keyspace.opened.by_key:
         keyspace.opened.close(key)
     record = keyspace.find(key)
@@ -45,8 +48,8 @@ def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> R
 def _should_open(keyspace: Keyspace, key: bytes) -> bool:
     """True if the running script should keep the collection at `key` decoded in memory.
 
-    That pays off if the key is used repeatedly: it is held already, or the current log entry has written it.
-    For a single change, it takes a third longer.
+    This is the case if the script already holds it, or if the current log entry has written the key, which
+    suggests repeated use. For a key that changes only once, keeping it decoded is a third slower.
     """
     if key in keyspace.opened.by_key:
         return True
@@ -57,8 +60,8 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
     """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
 
-    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType,
-    ExpiryPending.
+    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType if its type
+    is not `kind`, and ExpiryPending if it has expired only by the local clock.
     """
     record = find_collection(kind, keyspace, key)
     if record is None:
@@ -72,8 +75,8 @@ def get_element(
 ) -> Any:
     """Return the value of a field or member, or None if it does not exist.
 
-    `kind` is the class of the collection at `key`. With `peeks`, a large value is not read, and the result is
-    its `Reference`. Raises WrongType, ExpiryPending.
+    With `peeks`, a large hash value is not loaded, and a `Reference` to it is returned instead. Raises
+    WrongType if the key's type is not `kind`, and ExpiryPending if it has expired only by the local clock.
     """
     if key in keyspace.opened.by_key:
         table = kind.open(keyspace, key, flushes=False)
@@ -96,10 +99,10 @@ def set_element(
     value: Any,
     keeps_expiry: bool = False,
 ) -> Any:
-    """Set the value of a field or member. Return its old value or `Reference`, or None if it is new.
+    """Set the field or member `name` of the collection at `key`. Return its old value, or None if it is new.
 
-    `kind` is the class of the collection at `key`. With `keeps_expiry`, a hash field keeps its expiry time.
-    Raises WrongType, TooLarge.
+    A large old value is returned as a `Reference` to its row. With `keeps_expiry`, a hash field keeps its
+    expiry time. Raises WrongType if the key's type is not `kind`, and TooLarge at the write size limit.
     """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         if keeps_expiry:
@@ -135,7 +138,10 @@ def set_element(
 
 
 def _update_field(fields: Hash, name: bytes, value: bytes) -> Any:
-    """Set a field's value and keep its expiry. Return its old value or `Reference`."""
+    """Set a hash field's value, keeping its expiry, and save the hash.
+
+    Return the old value: None for a new field, or a `Reference` if it was stored in its own row.
+    """
     if fields.first_expiry_ms:
         before, expires_ms = fields.peek_with_expiry(name)
         fields.set_with_expiry(name, value, expires_ms)
@@ -155,7 +161,7 @@ def set_elements(
     """Run a batch of single-element HSETs, SADDs or ZADDs. Return 1 for each new element, else 0.
 
     Command i sets `names[i]` of `keys[i]` to `values[i]`. The result is shorter than `keys` if the work limit
-    ends the run early. Raises WrongType, TooLarge.
+    ends the batch early. Raises WrongType if a key's type is not `kind`, or TooLarge at the write size limit.
     """
     found: list[Any] = []
     work_end = keyspace.work + _WORK_MAX
@@ -182,7 +188,7 @@ def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence
 def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[bytes]) -> int:
     """Push `items` at the left or right end of the list at `key`, and return its new length.
 
-    Raises WrongType, TooLarge.
+    Raises WrongType if the key is not a list, and TooLarge at the write size limit.
     """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         opened = List.open(keyspace, key, flushes=False)
@@ -205,7 +211,7 @@ def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: S
     """Run a batch of single-item LPUSHes or RPUSHes. Return the list length after each push.
 
     Command i pushes `items[i]` to `keys[i]`. The result is shorter than `keys` if the work limit ends the run
-    early. Raises WrongType, TooLarge.
+    early. Raises WrongType if a key is not a list, and TooLarge at the write size limit.
     """
     lengths: list[int] = []
     work_end = keyspace.work + _WORK_MAX
@@ -219,7 +225,8 @@ def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: S
 def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
     """Run one LPOP or RPOP for each of `keys`. Return the popped items, with None for a missing list.
 
-    The result is shorter than `keys` if the work limit ends the run early. Raises WrongType, TooLarge.
+    The result is shorter than `keys` if the work limit ends the batch early. Raises WrongType if a key is not
+    a list, and TooLarge at the write size limit.
     """
     popped: list[bytes | None] = []
     work_end = keyspace.work + _WORK_MAX
@@ -242,9 +249,10 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
 
 
 def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.Page) -> bool:
-    """Store the elements `page` as the whole value of `key`. A missing key becomes a list.
+    """Store `page`, all elements of a small collection, inline as the value of `key`, and return True.
 
-    Return False, and store nothing, if the elements no longer fit into the key's row.
+    The key keeps the type and expiry in its `record`. If it does not exist, it is created as a list. Return
+    False, and store nothing, if the elements exceed the limits for inline storage.
     """
     row = pack(page)
     if len(row) > btree.SMALL_BYTES_MAX or len(page) > btree.SMALL_COUNT_MAX:

@@ -81,7 +81,8 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 class Bounds:
     """A bounding box on the finest geohash grid. Testing a score against it is much faster than decoding it.
 
-    The fields are the outermost columns and rows, with their bits spread out as in the number of a cell.
+    The fields are the outermost grid columns and rows. Their bits are at the interleaved positions that they
+    have in a geohash, so they can be compared directly with a masked score.
     """
 
     west: int

@@ -34,15 +34,17 @@ _HEADERS: Final = tuple(b"%c" % (0x80 + count) if count < 16 else b"\xde\0%c" % 
 def _is_plain(row: bytes, strings_count: int) -> bool:
     """True if the encoded page `row` can be edited by searching its bytes, without decoding it.
 
-    All its `strings_count` strings must begin with MessagePack's marker C4, and C4 must occur nowhere else.
+    This requires that the byte 0xC4, MessagePack's marker for short strings, starts each of the page's
+    `strings_count` strings and occurs nowhere else.
     """
     return len(row) < _ROW_BYTES_MAX and _LONG not in row and row.count(_SHORT) == strings_count
 
 
 def find_element(row: bytes, count: int, name: bytes, is_hash: bool) -> Any:
-    """Return the value of `name` in the encoded page `row`, which has `count` elements, or None.
+    """Return the value of the field or member `name` in the encoded page `row`, or None if it is missing.
 
-    The values of a hash must all be strings.
+    `count` is the page's element count. With `is_hash`, the page belongs to a Redis hash, and must have no
+    field expiries or references to large values.
     """
     if len(row) >= _ROW_BYTES_MAX:
         return unpack(row).get(name)
@@ -85,7 +87,7 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
     """Remove the member `name` from an encoded page of a sorted set. The member must be in the page.
 
-    Return the new page, its element count, and a result that callers ignore.
+    Return (new page, new element count, unused). The third item exists only because `Tree.patch` expects it.
     """
     left, packed, right = row.partition(pack(name))
     if row.rfind(packed) != len(left):
@@ -113,7 +115,7 @@ def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes
 def toggle_entry(row: bytes, count: int, entry: bytes) -> tuple[bytes, int, None]:
     """Remove `entry` from an encoded page of a sorted set's score index, or add it if it is missing.
 
-    Return the new page, its element count, and None.
+    Return (new page, new element count, None). The third item exists only because `Tree.patch` expects it.
     """
     page = unpack(row)
     position = bisect_left(page, entry)

@@ -47,7 +47,7 @@ from raftkv.server.core.types.stream_records import (
     StreamCounters,
 )
 
-#: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
+#: `key + AFTER` sorts directly after the key's element, because no array begins with this byte.
 AFTER: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
@@ -175,9 +175,9 @@ class Stream(List):
         return self._open(5)
 
     def new_bytes(self) -> int:
-        """Return the total size of a stream that the running command has built from scratch.
+        """Return the encoded size in bytes of the whole stream, including its consumer groups.
 
-        Unlike `size_bytes`, this always includes the consumer groups.
+        The result is accurate only for a stream that the running command has created.
         """
         trees = [each.tree for each in self._maps.values()]
         for tree in trees:
@@ -443,8 +443,8 @@ class Stream(List):
     def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
         """Return up to `count` ids of pending entries that were delivered by `time_ms`, oldest first.
 
-        Entries that XNACK has released are included. Entries that were deleted from the stream are skipped.
-        They stay pending, as in Redis, but leave the delivery time index, so they are skipped only once.
+        Entries that XNACK has released are included. Entries that were deleted from the stream are skipped,
+        and removed from the delivery time index to speed up later calls. They stay pending, as in Redis.
         """
         ranks = self.delivered_until(group, time_ms)
         ids: list[bytes] = []
@@ -503,7 +503,7 @@ class Stream(List):
     # The tree could always give the exact lag, but clients expect the same values as in Redis, even nulls.
 
     def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
-        """Advance the last delivered id of `group` to `entry_id`, its next unread entry, and count it."""
+        """Record that `group` read its next entry, `entry_id`: update its last id and entries-read count."""
         if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
             group.read_count = self._added_up_to(entry_id)
         else:

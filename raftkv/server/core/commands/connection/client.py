@@ -192,9 +192,8 @@ _FILTERS: Final = frozenset(
 def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Session]:
     """Return the connections that match all filters in `words`.
 
-    `kills` is True for CLIENT KILL, and False for CLIENT LIST. If a filter is repeated, the last value
-    wins, as in Redis. Repeated ID and NOT-ID filters accumulate, as in Valkey. The exception is ID in CLIENT
-    KILL, where accumulating would close more connections than Redis does.
+    `kills` is True for CLIENT KILL, and False for CLIENT LIST. If a filter is repeated, its last value wins,
+    except that repeated NOT-ID filters are combined, as are repeated ID filters in CLIENT LIST.
     """
     conditions: dict[bytes, _Condition] = {}
     ids: dict[bytes, set[int]] = {}
@@ -206,6 +205,7 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
         value = words[position + 1]
         position += 2
         if name in (b"id", b"not-id"):
+            # Valkey combines repeated ID filters. In CLIENT KILL, that would close more clients than Redis.
             if name not in ids or (kills and name == b"id"):
                 ids[name] = set()
             ids[name].add(integer_of(value, _BAD_CLIENT_ID, least=1))

@@ -74,10 +74,10 @@ def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Va
 
 
 def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
-    """Return the internal command that replicates the cluster-wide part of CONFIG SET or RAFT CONFIG RESET.
+    """Build the internal write command that makes a request's changes to cluster-wide settings.
 
-    The leader must run that command before the request's handler runs. Return None if the request changes no
-    cluster-wide setting, or if it is invalid, in which case the handler reports the error.
+    `args` is a CONFIG SET or RAFT CONFIG RESET request. The leader must run the returned command before this
+    node handles the request. Return None if the request is invalid or changes no cluster-wide setting.
     """
     try:
         if args[0].lower() == b"config":

@@ -55,7 +55,8 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 def on_unsubscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Encoded:
     """Unsubscribe from the named channels or patterns, or from all of this `kind` if none is named.
 
-    The reply has one confirmation per name. If there are no names at all, it has one with a null name.
+    The reply has one confirmation per channel or pattern. If none is named and the client has no such
+    subscriptions, it has a single confirmation with a null name.
     """
     subscriptions = session.subscriptions
     names = args[1:]
@@ -114,9 +115,10 @@ def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | 
 def _query(
     session: Session, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply]
 ) -> Reply | LateReply:
-    """Run a PUBSUB subcommand and build its reply with `shape`; see `PubSubView.run`.
+    """Run a PUBSUB subcommand that lists channels or counts subscribers. `shape` formats the result.
 
-    A script cannot wait for other nodes, so it gets the subscriptions that they last reported.
+    On the standalone port the query covers the whole Raft group, so the reply may be deferred. A script
+    cannot wait, so it uses the subscriptions that the other nodes last reported.
     """
     if session.is_script and session.is_standalone:
         return shape(session.node.pubsub.reported_tally(verb, kind, args))

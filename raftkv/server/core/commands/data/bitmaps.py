@@ -241,7 +241,10 @@ def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
 
 
 def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """BITFIELD, BITFIELD_RO: run each operation. A write extends the string even if it fails on overflow."""
+    """BITFIELD, BITFIELD_RO: run the GET, SET and INCRBY operations, and return one result for each.
+
+    SET and INCRBY extend the string to cover their bit field, even if OVERFLOW FAIL rejects the new value.
+    """
     operations = list(_read_operations(args))
     if args[0].lower() == b"bitfield_ro" and any(each.name != b"get" for each in operations):
         return Error("ERR BITFIELD_RO only supports the GET subcommand")

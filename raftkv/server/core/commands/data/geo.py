@@ -199,7 +199,8 @@ class _GeoSearch:
     def write(self, keyspace: Keyspace) -> Reply:
         """Run the search in a write command.
 
-        If there is a `target` key, store the matches there and return the count. Otherwise return them.
+        If the request names a destination key, store the matching members there and return their count.
+        Otherwise return the matching members.
         """
         if self.target is None:
             return finish(keyspace, self.read(keyspace))
@@ -260,7 +261,10 @@ class _GeoSearch:
                 yield from members.entries(first, end)
 
     def _keep_best(self, matches: list[_GeoMatch]) -> None:
-        """Sort `matches` by distance for ASC, DESC, or COUNT without ANY. Keep only the first COUNT."""
+        """Truncate `matches` in place to the search's COUNT, if it has one.
+
+        The list is first sorted by distance if the search has ASC or DESC, or has COUNT without ANY.
+        """
         if self.words & {b"asc", b"desc"} or (self.count and b"any" not in self.words):
             matches.sort(key=itemgetter(0), reverse=b"desc" in self.words)
         if self.count:

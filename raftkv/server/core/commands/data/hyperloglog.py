@@ -76,7 +76,7 @@ _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
 def _unpack_ranks(data: bytes | bytearray) -> bytes:
-    """Decode a stored HyperLogLog into one byte per register. If it is corrupt, the length is not 16384."""
+    """Decode a HyperLogLog into 16384 bytes, one per register. Any other length means `data` is corrupt."""
     if not data[4]:
         return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
     ranks = bytearray()
@@ -179,9 +179,10 @@ class _Sketch:
         return True
 
     def _find(self, register: int) -> tuple[int, int]:
-        """Find the run of the sparse encoding that holds `register`. Return its offset and first register.
+        """Find the run of equal registers that contains `register` in the sparse encoding.
 
-        This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` starts merging runs.
+        Return (the run's byte offset, its first register). The same pair for the preceding run is saved in
+        `_finger`, where the next search or merge starts.
         """
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
@@ -245,9 +246,9 @@ def _hash(keyspace: Keyspace, element: bytes) -> int:
 def _highest(union: int, ranks: bytes) -> int:
     """Merge two HyperLogLogs: return the maximum of `union` and `ranks` for each register.
 
-    `union` and the result are big integers with one byte per register, so one subtraction compares all
-    registers: a byte keeps its top bit if the rank in `union` is not lower.
+    Both inputs and the result have one byte per register. `union` and the result are packed into integers.
     """
+    # One subtraction compares all registers: a byte keeps its top bit if the rank in `union` is not lower.
     other = int.from_bytes(ranks)
     kept = ((union | _TOP_BITS) - other) & _TOP_BITS
     return other ^ ((union ^ other) & (kept - (kept >> 7)))

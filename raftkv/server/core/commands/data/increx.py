@@ -54,7 +54,8 @@ class _IntegerIncrement:
     def apply(self, stored: bytes, *, saturates: bool) -> tuple[bytes | None, Reply]:
         """Increment the number in `stored`. Return the string to store, and the reply of INCREX.
 
-        A sum outside the bounds is clamped if `saturates` is True. Otherwise the string to store is None.
+        A sum outside LBOUND and UBOUND is clamped if `saturates` is True. Otherwise the increment is skipped,
+        and None is returned in place of the string.
         Raises CommandError if `stored` is not an integer, or if the applied increment overflows.
         """
         before = _read_integer(stored, "value")
@@ -67,7 +68,7 @@ class _IntegerIncrement:
 
 
 class _FloatIncrement:
-    """The step and bounds of INCREX BYFLOAT. It rounds as INCRBYFLOAT does. Bounds may be infinite."""
+    """The increment and bounds of an INCREX BYFLOAT request. Sums are rounded as in INCRBYFLOAT."""
 
     def __init__(self, options: dict[bytes, bytes]) -> None:
         """Parse BYFLOAT, LBOUND and UBOUND from the `options` of INCREX. Raises CommandError if invalid."""
@@ -80,7 +81,10 @@ class _FloatIncrement:
     def _bound(
         self, text: bytes | None, name: str, default: LongDouble
     ) -> tuple[Fraction | float, LongDouble]:
-        """Parse LBOUND or UBOUND. Return its exact value for comparisons, and its long double for sums."""
+        """Parse the value `text` of the option `name`, LBOUND or UBOUND. If `text` is None, use `default`.
+
+        Return the bound in two forms: an exact number for comparisons, and a long double for arithmetic.
+        """
         number = default if text is None else _read_float(text, name)
         if text and number is INFINITE:
             return (-inf if text.startswith(b"-") else inf), number
@@ -89,7 +93,8 @@ class _FloatIncrement:
     def apply(self, stored: bytes, *, saturates: bool) -> tuple[bytes | None, Reply]:
         """Increment the number in `stored`. Return the string to store, and the reply of INCREX.
 
-        A sum outside the bounds is clamped if `saturates` is True. Otherwise the string to store is None.
+        A sum outside LBOUND and UBOUND is clamped if `saturates` is True. Otherwise the increment is skipped,
+        and None is returned in place of the string.
         Raises CommandError if `stored` is not a finite number, or if the applied increment is infinite.
         """
         if (before := _read_float(stored, "value")) is INFINITE:

@@ -99,7 +99,10 @@ def _check_unsharded(keyspace: Keyspace, db: int, other_db: int) -> None:
 
 
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """MOVE: transfer a key between databases. Its pages are copied, because row keys include the database."""
+    """MOVE: move a key to another database. Return 1, or 0 if it is missing or already exists there.
+
+    A large value has to be copied in full, because its RocksDB keys include the database number.
+    """
     key = args[1]
     to_db = read_database(args[2])
     _check_unsharded(keyspace, keyspace.db, to_db)
@@ -206,7 +209,8 @@ def on_refcount(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_idletime(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """OBJECT IDLETIME: return the seconds since this node last accessed the key or loaded it from disk.
 
-    A read counts as an access only on the node that serves it. After a write, followers reload the key.
+    A read counts as an access only on the node that serves it. A write also resets the idle time on
+    followers, because they have to load the key again.
     """
     record = keyspace.peek(args[2])
     return None if record is None else max(0, keyspace.clock_ms - record.used_ms) // 1000

@@ -172,7 +172,7 @@ class _Table:
         return found
 
     def walk_back(self) -> Generator[None, None, list[_CommonPart]]:
-        """Backtrack through the table and return the common substrings, last first. Call `fill` first."""
+        """Backtrack through the filled table. Return the contiguous parts of the LCS, in reverse order."""
         matches: list[_CommonPart] = []
         column = len(self._columns)
         for index in range(len(self._rows) - 1, -1, -1):

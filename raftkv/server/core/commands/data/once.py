@@ -111,8 +111,8 @@ def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
 def _is_one_reply(data: bytes) -> bool:
     """True if `data` is exactly one complete RESP reply.
 
-    Any client with write access to the idempotency key can forge the reply that ONCE saved there. By storing
-    two replies, it could control the reply to another client's next request.
+    ONCE checks a saved reply before sending it, because clients can overwrite the key that stores it. If a
+    forged value held two replies, the recipient would take the second as the reply to its next request.
     """
     pos = 0
     missing_count = 1

@@ -109,11 +109,12 @@ def difference(sources: list[SourceSet]) -> ResultParts:
 def _filter(
     source: SourceSet, others: list[SourceSet], is_in_others: bool
 ) -> Iterator[tuple[dict[bytes, Any], int, int]]:
-    """Yield the members of `source` that are in all `others` (if `is_in_others`), or else in none of them.
+    """Yield the intersection of `source` and `others` if `is_in_others`, or else `source` minus `others`.
 
-    Each item is a batch of members with their values, and its hash range [first, end). All sets are sorted by
-    the same hash, so only that range of `others` is read. Empty batches only let the caller pause.
+    Each item is (members, first, end): a batch of members with their values in `source`, and the range
+    [first, end) of their hashes. Empty batches are yielded too, to let the caller pause.
     """
+    # All sets are sorted by the same hash, so each batch reads only its own hash range of `others`.
     for members, first, end in source.open().batches():
         for other in others:
             if not members:

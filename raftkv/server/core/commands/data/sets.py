@@ -74,10 +74,10 @@ def on_spop(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_many_spops(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
-    """Run several SPOP requests as one pop. `keys` has the key of each request.
+    """Run consecutive SPOP requests on the same key as one operation. `keys` has the key of each request.
 
-    Only the leading requests with the same key are run, and their replies returned. None if the second
-    request has a different key, in which case the caller runs the requests one by one.
+    Stop before the first request for a different key, and return the replies so far. If that would leave only
+    one request, run nothing and return None so that the caller runs the requests one by one.
     """
     count = len(list(takewhile(keys[0].__eq__, keys)))
     if count == 1:

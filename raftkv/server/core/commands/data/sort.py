@@ -98,7 +98,10 @@ def _refuse_patterns(args: list[bytes]) -> Error | None:
 
 
 def _denial(args: list[bytes], allows: Callable[[bytes], bool], reason: str) -> Error | None:
-    """Return the error for the first SORT pattern that `allows` rejects, or None. Ignores other errors."""
+    """Return an error citing `reason` if `allows` rejects a BY or GET pattern in the SORT request `args`.
+
+    Return None if all patterns are allowed, or if parsing fails first, which the SORT handler reports later.
+    """
     try:
         _read_options(args, allows)
     except _PatternDenied as option:
@@ -206,11 +209,11 @@ def _pages(source: Collection, first: int, end: int, *, backwards: bool = False)
 def _sort(
     keyspace: Keyspace, source: Collection, reader: _PatternReader, options: _SortOptions, wanted: range
 ) -> Generator[None, None, list[list[bytes]]]:
-    """Sort `source` according to `options`, and return the elements at the positions `wanted`, in pages.
+    """Sort `source` according to `options`, and return the elements at the positions `wanted`, in batches.
 
-    A single sort could not pause for other commands, so this sorts short runs and merges them. Each item in a
-    run is a tuple that ends with the element.
+    This generator sorts short runs and then merges them, yielding regularly so that other commands can run.
     """
+    # Each item in a run is a tuple of sort keys that ends with the element.
     runs: list[list[tuple[Any, ...]]] = []
     run: list[tuple[Any, ...]] = []
     run_end_bytes = _RUN_BYTES

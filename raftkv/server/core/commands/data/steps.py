@@ -127,8 +127,8 @@ class ReplyBuilder:
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
         """Create an empty reply builder.
 
-        Each item counts towards the memory limit with its length plus `item_bytes`. A write counts at most
-        `HELD_ITEM_BYTES` of that overhead, because its limit allows for copies.
+        Each item counts towards the memory limit with its length plus an overhead of `item_bytes`. In a write
+        command the overhead is capped at `HELD_ITEM_BYTES`, because the write limit already has a margin.
         """
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
@@ -159,7 +159,7 @@ class ReplyBuilder:
     def add_pages(self, pages: Iterable[list[Any]]) -> Generator[None, None, list[Any]]:
         """Append the items of each list in `pages`, and yield after each list. Return all collected items.
 
-        Raises TooLarge or CommandError, as `add` does.
+        Raises TooLarge or CommandError if the collected items exceed the command's memory limit.
         """
         for page in pages:
             self.add(page)
@@ -247,10 +247,10 @@ def ranks_of(first: int, last: int, count: int) -> tuple[int, int]:
 
 
 def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list[bytes], bool, int]:
-    """Parse LMPOP or ZMPOP. `first` and `second` are the keywords for the two ends, such as LEFT and RIGHT.
+    """Parse LMPOP or ZMPOP. `first` and `second` are its direction keywords, such as LEFT and RIGHT.
 
-    Return the keys, True if the request names the end `first`, and the COUNT. Raises CommandError if the
-    request is invalid.
+    Return (keys, is_first, count), where `is_first` is True if the request uses the keyword `first`. Raises
+    CommandError if the request is invalid.
     """
     end = 2 + integer_of(args[1], NO_KEYS_COUNT, least=1)
     if end >= len(args):
@@ -332,11 +332,12 @@ def write_command(
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
-    """Return the specs of a `write` command such as SORT, and its read-only form `read`, such as SORT_RO.
+    """Make a `write` command such as SORT run as a read when the request has no STORE option.
 
-    The write spec gains a variant for requests without STORE, which run as reads with the handler of `read`.
-    The variant keeps the write's key specs and ACL categories, because ACL decisions are cached by command
-    name. Otherwise permitting a plain SORT would also permit SORT with STORE.
+    Such requests use the handler of `read`, the read-only counterpart, such as SORT_RO. Return the updated
+    `write` spec and the unchanged `read` spec.
     """
+    # Keep the write's key specs and ACL categories, because ACL decisions are cached by command name.
+    # Otherwise permitting a plain SORT would also permit SORT with STORE.
     form = replace(write, flags=read.flags, handler=read.handler, traits=read.traits)
     return replace(write, read_form=form), read

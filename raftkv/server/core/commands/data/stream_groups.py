@@ -110,7 +110,7 @@ def find_group(stream: Stream, key: bytes, name: bytes, template: str = NO_KEY_O
 
 
 def _entry_at(stream: Stream, entry_id: bytes) -> bytes:
-    """Return a stream entry in its stored form: the id, then the packed fields. Only the id if deleted."""
+    """Return `entry_id` followed by the entry's encoded fields, or just the id if the entry was deleted."""
     return entry_id + (stream.entries.get(entry_id) or b"")
 
 
@@ -249,9 +249,9 @@ class EntriesForGroup:
         return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
     def claimable_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
-        """Return the time at which the next pending entry becomes claimable, or None if none will.
+        """Return the time at which the group's oldest pending entry will be idle long enough to claim.
 
-        Call this only if nothing is `available`, which implies that the group exists.
+        Return None if the request has no CLAIM option, or if no entry is pending. The group must exist.
         """
         if self.idle_ms_min is None:
             return None

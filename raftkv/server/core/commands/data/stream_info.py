@@ -34,7 +34,10 @@ class _StreamReport:
     """Opens a stream for XINFO or XPENDING, and builds arrays and maps within the reply size limit."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
-        """Load the stream at `key`. Raises WrongType, and CommandError if it is missing but `must_exist`."""
+        """Load the stream at `key`. If `must_exist` is True, a missing key raises CommandError.
+
+        Raises WrongType if the key holds another type.
+        """
         self._keyspace = keyspace
         self.stream = Stream(keyspace, key)
         self._held = ReplyBuilder(keyspace)
@@ -44,7 +47,7 @@ class _StreamReport:
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return `items` as a reply array, and count their size towards the reply size limit.
 
-        Integers are capped at INT64_MAX, which a counter can exceed after a client has set it.
+        Integers are capped at INT64_MAX, because a stream counter that a client set high can grow past it.
         """
         self._held.add([item if type(item) is bytes else b"" for item in items])
         self._keyspace.work += _ITEM_WORK * len(items)

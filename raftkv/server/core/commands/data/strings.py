@@ -254,7 +254,10 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """DELEX (since Redis 8.4): conditionally delete a key. For a missing key, the condition is ignored."""
+    """DELEX (since Redis 8.4): delete a key if it meets the optional condition. Return 1 if deleted, else 0.
+
+    The condition is IFEQ, IFNE, IFDEQ or IFDNE. It is not validated if the key is missing.
+    """
     if len(args) not in (2, 4):
         return wrong_arity(args)
     if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
