@@ -90,7 +90,11 @@ class Commands(ABC, Generic[S]):
 
     @abstractmethod
     async def _submit(self, words: list[bytes]) -> bytes:
-        """Submit an encoded command and return its reply. `machines` documents the layout of `words`."""
+        """Send a command to the leader, and return its encoded result or error.
+
+        `words` are the command name and its encoded arguments. A `once` call adds the idempotency key, the
+        retention period in ms, and a fingerprint of the call.
+        """
 
     @abstractmethod
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -105,7 +109,10 @@ class Once(Generic[S]):
         self._words = words
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `Commands.apply`, but a retry is safe after any error. Also raises KeyReused."""
+        """Run a command at most once for this idempotency key, and return its result. Safe to retry.
+
+        Raises KeyReused if the key was used for a different call, and the same errors as `Commands.apply`.
+        """
         return await self._commands._apply(command, args, kwargs, self._words)
 
 
@@ -291,7 +298,7 @@ class Blocking(Generic[S]):
         return self._run(lambda target: target.apply(command, *args, **kwargs))
 
     def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a read and block until it completes. Returns and raises the same as the target's `read`."""
+        """Call `read` on the wrapped client or replica, block until it completes, and return its result."""
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, retention: timedelta = _RETENTION) -> BlockingOnce[S]:
@@ -299,7 +306,10 @@ class Blocking(Generic[S]):
         return BlockingOnce(self, key, retention)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
-        """Await `call(target)` and return its result, as in `bank.run(lambda replica: replica.ready())`."""
+        """Run the async function `call` with the wrapped client or replica, and wait for its result.
+
+        For example: `bank.run(lambda replica: replica.ready())`.
+        """
         return self._run(call)
 
     def _run(self, call: Callable[[Commands[S]], Coroutine[Any, Any, R]]) -> R:
@@ -342,7 +352,10 @@ class _LoopThread:
         self._stop_reason: BaseException | None = None
 
     def start(self) -> None:
-        """Start the thread and enter the target, unless already started. Propagates startup errors."""
+        """Start the thread, unless already started, and wait until it has entered the context manager.
+
+        An exception from `__aenter__` is re-raised in the calling thread.
+        """
         with self._lock:
             if self._loop is not None or self._stop_reason is not None:
                 return

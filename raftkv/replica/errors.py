@@ -30,7 +30,7 @@ class KeyReused(Refusal):
 
 
 class CommandFailed(ReplicaError):
-    """The method raised an unexpected exception or got invalid arguments.
+    """A command or a client's read raised an unexpected exception, or got invalid arguments.
 
     The state is unchanged, and the traceback is logged.
     """

@@ -71,9 +71,10 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
     loop = asyncio.get_running_loop()
 
     async def acquire() -> tuple[int | None, float]:
-        """Try to acquire the lock. Return its token (None if taken) and its deadline in event loop time.
+        """Try to acquire or renew the lock. Return (fencing token, lease deadline in event loop time).
 
-        The deadline counts from when the request is sent, because the lease cannot start any earlier.
+        The token is None if another owner holds the lock. To be safe, the lease is assumed to start when the
+        request is sent.
         """
         while True:
             safe_until = loop.time() + _SAFE_FRACTION * seconds

@@ -95,7 +95,7 @@ class LibraryMachine(GroupCallbacks):
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
     def apply_digest(self, entry_id: EntryId, _payload: bytes, /) -> None:
-        """Skip a consistency check entry, because only a `RowMachine` has rows to compare."""
+        """Apply a log entry that requests a checksum of the state as a no-op. `RowMachine` overrides this."""
         self.apply_empty(entry_id)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
@@ -103,7 +103,7 @@ class LibraryMachine(GroupCallbacks):
         self._advance(entry_id, self.applied.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, _payload: bytes) -> None:
-        """Raise Stopped, because the library supports only the first cluster version."""
+        """Raise Stopped for a log entry that upgrades the cluster version, which requires a newer raftkv."""
         raise Stopped(f"entry {entry_id.index} requires a newer version of raftkv")
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -113,7 +113,7 @@ class LibraryMachine(GroupCallbacks):
 
 
 class RowMachine(LibraryMachine):
-    """Stores the rows of a State, and runs its methods."""
+    """The Raft state machine for a user's `State` class. Runs its methods and stores its fields as rows."""
 
     def __init__(self, kind: type[State], store: RowStore, config: EngineConfig, clock: Clock) -> None:
         self._kind = kind
@@ -142,11 +142,18 @@ class RowMachine(LibraryMachine):
     # -- building entries -------------------------------------------------------------------
 
     def adds_data(self, _command: list[bytes]) -> bool:
-        """Return False, because the leader must run a command to find out whether it adds data."""
+        """Return False so that no command is rejected up front when disk space is low.
+
+        Whether a command adds data is known only after it has run, so `execute` checks that instead.
+        """
         return False
 
     def begin_entry(self, _index: int, time_ms: int, *, may_add: bool, available_bytes: int) -> None:
-        """Start a log entry at `time_ms`. Commands that need more disk space than allowed get NotDone."""
+        """Start building a log entry whose commands see `time_ms` as the current time.
+
+        A command fails with NotDone if its changes and reply exceed `available_bytes`, or if it grows the
+        state while `may_add` is False.
+        """
         self._time_ms = time_ms
         self._may_add = may_add
         self._available_bytes = available_bytes
@@ -158,7 +165,10 @@ class RowMachine(LibraryMachine):
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Run commands until the entry is full, and add their replies to `answer`. Raises RowStoreFailure."""
+        """Run the commands in `run` until the log entry is full, and append their replies to `answer`.
+
+        Raises RowStoreFailure if the state cannot be read from disk.
+        """
         view = RowView(self._uncommitted)
         time_ms = self._time_ms
         for words in run.commands:
@@ -199,7 +209,7 @@ class RowMachine(LibraryMachine):
         self._uncommitted.note_stored(changes)
 
     def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
-        """Finish the log entry. Return its changed rows, and the memory in bytes for its rows and replies."""
+        """Finish building the log entry. Return (changed rows, bytes of memory used by rows and replies)."""
         size_bytes = self._overlay.pending.size_bytes
         return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
 
@@ -216,14 +226,17 @@ class RowMachine(LibraryMachine):
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
-        """Record the progress of the consistency check, and open a scan of the key range to hash."""
+        """Apply a log entry that tells all replicas to hash a key range, to verify that their data matches.
+
+        Stores `payload`, which records how far the check has progressed, and opens a scan of the range.
+        """
         self.apply_empty(entry_id)
         rows = self._overlay.unstored
         rows.add({COMPARISON_ROW: payload}, ())
         self.digest_to_compare = pending_digest(payload, lambda first: rows.scan(max(first, b"\x01"), None))
 
     def replies_in(self, answer: Answer) -> list[Any]:
-        """Return the replies that the leader has logged with the entry."""
+        """Return the replies in `answer` unchanged, because the leader has already computed them."""
         return answer.replies
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -233,16 +246,17 @@ class RowMachine(LibraryMachine):
         super()._advance(entry_id, time_ms, membership)
 
     def store(self) -> int:
-        """Store the applied rows. Return 0, as no ranges are deleted."""
+        """Write the applied changes to the store. Return the number of range deletions, which is always 0."""
         self._stored.note_stored(self._overlay.write(self.applied).puts)
         return 0
 
     # -- running user code ------------------------------------------------------------------
 
     def read(self, function: Callable[[Any], _Result], now_ms: int) -> tuple[_Result, bool]:
-        """Call `function` with the stored state. Return its result, and whether it accessed `State.now`.
+        """Call `function` with the stored state. Return (its result, whether it accessed `State.now`).
 
-        Expiration is based on cluster time, which is the same on all replicas.
+        `State.now` is the later of `now_ms` and the timestamp of the last applied log entry. TTLs are checked
+        against only that timestamp so that all replicas agree on what has expired.
         """
         time_ms = self._store.applied.log_time_ms
         context = CallContext(
@@ -364,7 +378,8 @@ class ByteMachine(LibraryMachine):
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, available_bytes: int) -> None:  # noqa: ARG002
-        """Start an empty log entry. `may_add` is ignored, because `Writes.submit` already enforces it."""
+        """Start building a log entry. A command larger than `available_bytes` will fail with NotDone."""
+        # `may_add` is ignored, because `Writes.submit` already enforces it.
         self._available_bytes = available_bytes
         self._commands = []
         self._size_bytes = 0
@@ -375,7 +390,11 @@ class ByteMachine(LibraryMachine):
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Add commands to the entry without running them. `answer` gets each one's position, or an error."""
+        """Add the commands in `run` to the log entry being built. They run only once the entry is committed.
+
+        For each command, `answer` gets its index within the entry as a placeholder for the reply, or an error
+        reply if there is not enough disk space.
+        """
         for (command,) in run.commands:
             if len(command) > self._available_bytes:
                 answer.replies.append(error_reply(NotDone(NO_SPACE_TEXT)))
@@ -392,7 +411,7 @@ class ByteMachine(LibraryMachine):
         """Do nothing, because a StateMachine has no expiring data."""
 
     def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
-        """Return the entry's commands, and their size in bytes."""
+        """Finish building the log entry. Return (its commands, their total size in bytes)."""
         commands = self._commands
         self._commands = []
         return EntryChanges(commands=commands), self._size_bytes
@@ -406,11 +425,17 @@ class ByteMachine(LibraryMachine):
         self._results = [RESULT + (self._machine.apply(each, payload.time_ms) or b"") for each in commands]
 
     def replies_in(self, answer: Answer) -> list[Any]:
-        """Return the replies for `answer`, replacing command positions with the last entry's results."""
+        """Return the replies in `answer`, with each placeholder replaced by its command's result.
+
+        A placeholder is the index of a command within the log entry that was just applied.
+        """
         return [self._results[reply] if isinstance(reply, int) else reply for reply in answer.replies]
 
     def store(self) -> int:
-        """Store a snapshot if one is due. Return the number of deleted row ranges (1 per snapshot)."""
+        """Store a snapshot of the user's machine if enough commands were applied since the previous one.
+
+        Return the number of RocksDB range deletions: 1 if the stored snapshot was replaced, otherwise 0.
+        """
         if self._commands_left > 0 and self._bytes_left > 0:
             return 0
         snapshot = self._machine.snapshot()

@@ -191,7 +191,10 @@ class ClusterMember(ABC):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Transfer leadership and shut down. Raises Stopped if the data directory was just replaced."""
+        """Transfer leadership if this replica is the leader, and shut down.
+
+        Raises Stopped if shutdown finds that the data directory was replaced while the replica was running.
+        """
         assert self._task is not None, "the replica was not started"
         if os.getpid() != self._pid:
             return
@@ -250,7 +253,10 @@ class ClusterMember(ABC):
             self._fail(error)
 
     def _config_in(self, directory: Path) -> ReplicaConfig:
-        """Return the config for `directory`. Raises Stopped if it holds data of another kind of node."""
+        """Return a copy of the config whose data directory is inside `directory`.
+
+        Raises Stopped if `directory` has data from a Redis node or from another kind of replica.
+        """
         if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
             raise Stopped(f"{directory} contains data from another kind of replica or from a Redis node")
         return replace(self._config, data_dir=str(directory / self._KIND))
@@ -296,7 +302,7 @@ class ClusterMember(ABC):
 
     @property
     def _has_state(self) -> bool:
-        """True if the engine is running, and its state is neither corrupt nor quarantined."""
+        """True if the engine is running and the local state is safe to read (not corrupt, for example)."""
         return self._is_started and self._engine.group.applier.is_state_readable
 
     def _stop(self, reason: str) -> None:
@@ -325,7 +331,10 @@ class ClusterMember(ABC):
             raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
-        """Raise unless the replica is running in this process and event loop. Resume its regular ticks."""
+        """Check that the replica can accept a call, and wake its Raft timer if it is idle.
+
+        Raises Stopped if it is not running in this process, and RuntimeError if it runs on another loop.
+        """
         self._check_running()
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the replica is running on another event loop; use Blocking or a Client")
@@ -421,16 +430,16 @@ class ClusterMember(ABC):
     client_id = 0
 
     def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
-        """For the engine: pass the replies of consecutive writes to the callers of `_propose`."""
+        """Complete pending writes with `replies`, in order, starting at the sequence number `first_seq`."""
         for seq, reply in enumerate(replies, first_seq):
             _resolve(self._writes.pop(seq), reply)
 
     def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail the callers of `commands` with NotDone, because the engine will never run them."""
+        """Fail the pending `commands`, numbered from `first_seq`, with NotDone. They will never run."""
         self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail the callers of `commands` with OutcomeUnknown, because the commit timed out."""
+        """Fail the pending `commands`, numbered from `first_seq`, with OutcomeUnknown after a timeout."""
         unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
         self.resolve(first_seq, [error_reply(unknown)] * len(commands))
 
@@ -630,7 +639,10 @@ class ClusterMember(ABC):
         return await self._change(b"reset-clock") / 1000
 
     async def _change(self, *words: bytes) -> int:
-        """Run the admin operation `words` on the leader, and return its result. Raises ReplicaError."""
+        """Run an admin operation on the leader. `words` are its name, such as b"add", and its arguments.
+
+        Return its numeric result, such as the new member's ID. Raises a ReplicaError unless it succeeds.
+        """
         await self._wait_for_leader()
         leader = self._engine.address_book.member(self.leader or NOBODY)
         if self._engine.group.is_leader or leader is None:
@@ -645,7 +657,10 @@ class ClusterMember(ABC):
             connection.abort()
 
     async def _serve(self, words: list[bytes], _wait_for_capacity: WaitForCapacity) -> bytes:
-        """Handle an RPC from another process and return the reply. Raises ReplicaError, ProtocolError."""
+        """Handle the RPC `words` from another process, and return the encoded reply.
+
+        Raises ProtocolError if the request is not a known admin operation, and a ReplicaError if it fails.
+        """
         if words[:1] != [CHANGE]:
             raise ProtocolError("unknown request")
         return await self._serve_change(*words[1:])

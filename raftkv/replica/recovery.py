@@ -60,7 +60,11 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
 
 
 def restore(config: EngineConfig, storage: Storage, path: Path, kind: str) -> None:
-    """Create an initial member's data directory from a backup. `ClusterMember.restore` lists the errors."""
+    """Create a replica's data directory from the backup file at `path`, to bootstrap a new cluster.
+
+    Raises ValueError if the replica is not in `config.members`, or if the backup is corrupt or is not from a
+    replica of this `kind`. Raises Stopped if the directory cannot be used.
+    """
     if config.listed is None:
         raise ValueError(f"add {config.member.address} to members: only initial members can be restored")
     members = tuple((each.node_id, each.peer_address) for each in config.members)

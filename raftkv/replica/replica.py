@@ -33,7 +33,7 @@ _TIMED_POLL_NS: Final = 1_000_000_000
 
 @dataclass(slots=True)
 class _Watched:
-    """A function with its arguments, shared by all its watchers."""
+    """A read function passed to `Replica.watch`, and its latest result. Identical watches share one."""
 
     function: Callable[[Any], object]
     watchers_count: int = 0
@@ -292,7 +292,10 @@ class ByteReplica(ClusterMember):
     _KIND = "byte-replica"
 
     def __init__(self, machine: StateMachine, directory: str | Path | None = None, **arguments: Any) -> None:
-        """Create a replica for `machine`, which must be in its initial state. See `Replica` for the rest."""
+        """Create a replica for `machine`, which must be in its initial state.
+
+        The other arguments are the same as for `Replica`.
+        """
         super().__init__(directory, **arguments)
         self._state_machine = machine
         #: A snapshot of the machine before its first command.

@@ -33,12 +33,15 @@ Changes = dict[bytes, bytes]
 
 
 def field_row(label: str) -> bytes:
-    """Return the key of a field's first row. The label is its name, with TABLE_MARK for a table."""
+    """Return the key of the row that holds a State field's value or, for a Table, its entry count.
+
+    `label` is the field name, followed by TABLE_MARK for a Table.
+    """
     return b"%b%b\0" % (FIELDS_FIRST, label.encode())
 
 
 def field_row_of(row_key: bytes) -> bytes:
-    """Return the key of the first row of the field that a row belongs to."""
+    """Return the prefix of `row_key` that identifies the State field to which the row belongs."""
     return row_key[: row_key.index(0) + 1]
 
 
@@ -48,7 +51,7 @@ def expiry_row(expires_ms: int, row_key: bytes) -> bytes:
 
 
 class StoredRows:
-    """Finds the fields and the expired Table entries in either the stored or the uncommitted state."""
+    """Scans the storage rows of a State to list its fields and to find expired Table entries."""
 
     def __init__(self, store: RowReader) -> None:
         self.store = store
@@ -59,14 +62,14 @@ class StoredRows:
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Record newly written rows so that `expired` does not skip any expiry rows among them."""
+        """Rewind the cursor of the expiry index if any of the newly written `row_keys` sort before it."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
                 self._ahead_ms = _AHEAD_MS_MIN
 
     def expired(self, time_ms: int) -> Iterator[bytes]:
-        """Yield the expiry row keys of the entries that have expired as of `time_ms`, oldest first."""
+        """Yield the expiry index keys of the Table entries that have expired by `time_ms`, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
             horizon = expiry_row(time_ms + self._ahead_ms, b"")
@@ -77,7 +80,7 @@ class StoredRows:
             yield from (row_key for row_key, _ in self.store.scan(self._first_expiry, end))
 
     def field_rows(self) -> Iterator[bytes]:
-        """Yield the first row key (see `field_row`) of each State field that has stored data."""
+        """Yield the row key prefix of each State field that has stored data."""
         first = FIELDS_FIRST
         while found := next(self.store.scan(first, EXPIRIES_FIRST), None):
             yield (row_key := field_row_of(found[0]))
@@ -85,7 +88,10 @@ class StoredRows:
 
 
 class RowView:
-    """Reads rows on behalf of user code, and records disk failures. Empty if `stored` is None."""
+    """Reads storage rows for a State method. With `stored=None`, it behaves like an empty database.
+
+    A disk error is both raised and saved in `failure`, because the user's code might catch it.
+    """
 
     def __init__(self, stored: StoredRows | None) -> None:
         self._stored = stored
@@ -104,7 +110,10 @@ class RowView:
         return row or b""
 
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
-        """Yield in order the keys in [first, end) that are stored or in `more`, even if deleted."""
+        """Yield the sorted union of the stored keys and the keys of `more`, within [first, end).
+
+        `more` has the rows that the running command has accessed. The caller must skip those it has deleted.
+        """
         unstored = sorted(key for key in more if first <= key < end)
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))

@@ -62,7 +62,10 @@ class _RpcProtocol(asyncio.Protocol):
         self._timer.cancel()
 
     def _next_message(self) -> tuple[int, list[bytes]] | None:
-        """Pop the next message, or return None if it is incomplete. Raises ProtocolError if malformed."""
+        """Pop the next message as (request number, words), or return None if it has not fully arrived.
+
+        Raises ProtocolError if the message is malformed.
+        """
         if (data := self._splitter.take()) is None:
             return None
         try:
@@ -210,7 +213,10 @@ class RpcClient(_RpcProtocol):
             self.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Pass complete replies to their requests. Any data counts as a heartbeat. Raises ProtocolError."""
+        """Buffer `data`, reset the heartbeat timeout, and complete each request whose reply has arrived.
+
+        Raises ProtocolError if a message is malformed.
+        """
         self._missed_count = 0
         self._splitter.feed(data)
         while (message := self._next_message()) is not None:

@@ -57,7 +57,7 @@ class ReplicaConfig(EngineConfig):
 
     @property
     def announced(self) -> Member:
-        """The member record that advertises `address` to clients and peers. Its ID is NOBODY."""
+        """A `Member` with `address` as both its client and its peer address, and no node ID yet."""
         return Member(NOBODY, *self.address, *self.address)
 
 
@@ -85,7 +85,10 @@ def network_of(network: str | Network) -> Network:
 
 
 def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
-    """Build a config from the user's `settings` and the internal fields in `others`. Raises ValueError."""
+    """Build a config from the user's `settings`, plus the config fields in `others`, such as the address.
+
+    Raises ValueError if a setting is unknown or invalid.
+    """
     values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
     try:
         return ReplicaConfig(cluster_version_max=FIRST_CLUSTER_VERSION, **values, **others)
@@ -94,7 +97,7 @@ def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
 
 
 def members_of(members: Sequence[str]) -> tuple[Member, ...]:
-    """Parse a list of HOST:PORT strings into `EngineConfig.members`. Raises ValueError."""
+    """Parse HOST:PORT strings into `Member` records. Raises ValueError if one is invalid or duplicated."""
     if isinstance(members, str):
         raise ValueError("members must be a list of addresses, not a string")
     addresses = [address_of(each, "members") for each in members]
@@ -104,7 +107,7 @@ def members_of(members: Sequence[str]) -> tuple[Member, ...]:
 
 
 def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:
-    """Load and validate the keyword arguments for `Replica` from a mapping or file. Raises ValueError."""
+    """Load the keyword arguments for `Replica` from a mapping or file. Raises ValueError if invalid."""
     table = dict(source if isinstance(source, Mapping) else _read_file(Path(source)))
     if "address" not in table:
         raise ValueError("missing required setting 'address'")

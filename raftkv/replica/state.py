@@ -47,7 +47,10 @@ _TIME: Final[ContextVar[datetime | None]] = ContextVar("time", default=None)
 
 @contextmanager
 def at(when: datetime) -> Iterator[None]:
-    """Freeze the clock for `now` and expiration in unit tests. Only affects states outside a replica."""
+    """Freeze the time at `when` inside a `with` block, for unit tests of `State.now` and TTLs.
+
+    This affects only states that you instantiate directly, as in `Bank()`, and not those in a replica.
+    """
     token = _TIME.set(when)
     try:
         yield
@@ -248,7 +251,11 @@ class Method:
         self._names = [each.name for each in parameters]
 
     def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
-        """Encode arguments for `run`. Raises TypeError, or ValueError for values such as oversized ints."""
+        """Serialize the arguments of a call to this method as a MessagePack map, keyed by parameter name.
+
+        Raises TypeError if they do not match the signature or have an unsupported type, and ValueError if a
+        value cannot be encoded, such as an integer beyond 64 bits.
+        """
         if kwargs or not len(args) == len(self._positional) == len(self._names):
             self._signature.bind(None, *args, **kwargs)
         try:
@@ -261,7 +268,11 @@ class Method:
         return data
 
     def fingerprint(self, name: str, data: bytes) -> bytes:
-        """Return the fingerprint that `once` uses to detect retries. Raises CommandFailed for bad `data`."""
+        """Return a fingerprint of a call to the command `name` with the encoded arguments `data`.
+
+        It distinguishes a retry from a different call with the same idempotency key. Raises CommandFailed if
+        the arguments do not match the method's annotations.
+        """
         try:
             return _encode(fingerprint(self._arguments.decode(data), self._version) | {"": name.encode()})
         except msgspec.DecodeError as fault:

@@ -84,14 +84,20 @@ class CallContext:
         self._is_preserving = True
 
     def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
-        """Decode the value of the row `row_key`, or the call's arguments if `row_key` is None."""
+        """Decode `data`, which is the value stored at `row_key`, or the method's arguments if that is None.
+
+        After `preserve_unknown_members`, attributes that the value's class lacks are saved for `encode`.
+        """
         value = codec.decode(data)
         if codec.has_members and self._is_preserving:
             self.unknown_members.note(value, data, None if self.is_read else row_key)
         return value
 
     def encode(self, codec: Codec, value: object, row_key: bytes | None = None, former: bytes = b"") -> bytes:
-        """Encode a value for the row `row_key`, or as the result if None. `former` is the old value."""
+        """Serialize `value` for storage at `row_key`, or as the method's return value if `row_key` is None.
+
+        `former` is the currently stored encoding, which is reused if the value has not changed.
+        """
         data = _encode(value)
         if data != former:
             readable = codec.decode(data)  # never store a value that cannot be decoded
@@ -105,7 +111,7 @@ class CallContext:
         return data
 
     def check(self, *, changes: bool) -> None:
-        """Raise RuntimeError if the call has ended, or if a read is about to make `changes`."""
+        """Raise RuntimeError if the State method has returned, or if `changes` is True during a read."""
         if self.is_over:
             raise RuntimeError("cannot use the state after the call has ended; return values, not the Table")
         if changes and self.is_read:
@@ -275,6 +281,9 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
 
 
 def count_row(former: bytes, count_delta: int) -> bytes:
-    """Add `count_delta` to the encoded entry count `former`. Zero is encoded as b"" to delete the row."""
+    """Return the new value of the row that counts a Table's entries: `former` plus `count_delta`.
+
+    A count is stored in 8 bytes. A count of zero is returned as b"", which deletes the row.
+    """
     count = int.from_bytes(former) + count_delta
     return count.to_bytes(8) if count else b""

@@ -268,6 +268,9 @@ class SimulatedCluster(Generic[_Member]):
 
         After a restart, the replica rejoins as a new member if the remaining voters have a quorum. You can
         still access it as `cluster[number]`.
+||||||| base
+        When restarted, it keeps its number but rejoins with a new ID, provided that the remaining voters
+        have a quorum.
         """
         self._check(number)
         async with self._changing:
@@ -372,7 +375,7 @@ class SimulatedCluster(Generic[_Member]):
                 stack.push_async_callback(self._kill, number)
 
     async def _compare(self) -> None:
-        """Heal, and wait until all replicas have applied the same entries. Raise if their states differ."""
+        """Undo all faults and let the replicas catch up. Raises AssertionError if their states differ."""
         self._programs.clear()
         for tasks in self._tasks.values():
             for task in tasks:

@@ -32,7 +32,7 @@ _COLLECTIONS: Final = frozenset((list, tuple, dict, set, frozenset))
 
 @dataclasses.dataclass(slots=True)
 class _Decoded:
-    """A decoded object, with the members that its class does not declare and that decoding skipped."""
+    """A decoded object, plus the stored attributes that were skipped because its class lacks them."""
 
     value: object
     #: Only the children whose re-encoding differs from the original bytes.
@@ -49,8 +49,10 @@ _NOTHING: Final = _Decoded(None, {}, {}, set())
 
 
 class UnknownMembers:
-    """Tracks the undeclared members that decoding skips during one call, and restores them when encoding.
+    """Preserves stored attributes ("unknown members") that only another version of a user's class declares.
 
+    Decoding skips them, so during a rolling upgrade, old code would otherwise drop the data of new code. They
+    are saved for the duration of one command, and added back when a value is encoded, by these rules:
     1. Unknown members stay with their object, wherever the command moves it.
     2. A new object inherits them if it overwrites one of the same class under the same key or attribute, as
        in `lots[key] = replace(lots[key], price=5)`. List positions do not count as keys. If the old object is
@@ -78,7 +80,10 @@ class UnknownMembers:
         self._new_classes: set[type] = set()
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
-        """Record the members in `data` that the decoded `value` lacks. `row_key` is its row, if tracked."""
+        """Save the attributes that were skipped when `data` was decoded into `value`, for `encode`.
+
+        `row_key` is where the value is stored. It is None for call arguments and during read-only calls.
+        """
         affected_before = frozenset(self.affected)
         known = _encode(value)
         # Sets encode in any order, so compare the bytes regardless of order.
@@ -97,11 +102,14 @@ class UnknownMembers:
             self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
-        """Record that a row was deleted so that a new value there inherits no unknown members."""
+        """Record that a row was deleted so that its next value does not inherit undeclared attributes."""
         self._by_row.pop(row_key, None)
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
-        """Find the members of `data` that are missing from the decoded `value`, recursively."""
+        """Return a tree of the attributes that were skipped, at any depth, in decoding `data` into `value`.
+
+        `is_stored` is True if a command loaded the value from the state, rather than from its arguments.
+        """
         kind: type = type(value)
         decoded = _Decoded(value, {}, {}, {kind})
         children = _children_of(value)
@@ -132,9 +140,10 @@ class UnknownMembers:
         return decoded
 
     def _note_existing(self, values: Iterable[object], copied: frozenset[type]) -> None:
-        """Record stored objects without unknown members so that they are not mistaken for copies.
+        """Mark `values` and their nested objects as loaded from storage, rather than created by the command.
 
-        The command may already have put copies of the classes in `copied` into these values.
+        Instances of the classes in `copied`, or of related classes, are not marked, because the command may
+        already have inserted new ones.
         """
         for value in filter(self._may_be_affected, values):
             kind: type = type(value)
@@ -144,14 +153,18 @@ class UnknownMembers:
                 self._note_existing([*_children_of(value).values(), *_keys_of(value)], copied)
 
     def _may_be_affected(self, value: Any) -> bool:
-        """True if the value may be or contain an instance of a class that had unknown members."""
+        """True if `value` may be or contain an object of a class for which decoding skipped attributes."""
         kinds: set[type] = {type(value)}
         if kinds <= _COLLECTIONS and not kinds <= self.affected:
             kinds = set(map(type, [*value, *value.values()] if isinstance(value, dict) else value))
         return any(_may_contain_copy(kind, original) for kind in kinds for original in self.affected)
 
     def encode(self, value: object, row_key: bytes | None) -> bytes:
-        """Encode a value with its unknown members. `row_key` is None for a result. Raises TypeError."""
+        """Serialize `value`, adding back the undeclared attributes that were skipped when it was decoded.
+
+        `row_key` is where it will be stored, or None for a method's return value. Raises TypeError if such
+        attributes cannot be preserved.
+        """
         return self._encode_preserving(value, self._by_row.get(row_key or b""), is_stored=row_key is not None)
 
     def _encode_preserving(self, value: object, replaced: _Decoded | None, *, is_stored: bool) -> bytes:
@@ -181,7 +194,11 @@ class UnknownMembers:
         return _join(parts | {label: part for label, part in origin.unknown.items() if label not in parts})
 
     def _origin_of_new(self, value: object, replaced: _Decoded | None) -> _Decoded:
-        """Record that a new object is stored, and return the object whose unknown members it inherits."""
+        """Decide whether the newly created `value` inherits the undeclared attributes of `replaced`.
+
+        `replaced` is the stored object that it overwrites, if any. Return `replaced` if so, and otherwise an
+        empty placeholder. The decision is recorded for `check_stored`.
+        """
         kind = type(value)
         self._new_classes.add(kind)
         if replaced is None:
@@ -196,7 +213,7 @@ class UnknownMembers:
         return _NOTHING
 
     def check_stored(self) -> None:
-        """Raise TypeError if the command may have lost or duplicated unknown members."""
+        """Raise TypeError if the command may have lost or duplicated attributes of another code version."""
         for key, decoded in self._by_id.items():
             if decoded.unknown or decoded.frozen:
                 owners_count = (key in self._stored_ids) + (key in self._inherited_ids)
@@ -226,7 +243,7 @@ def type_parts(kind: Any) -> list[Any]:
 
 @cache
 def _classes_in(kind: type) -> frozenset[type]:
-    """Return the classes that an object of this class can contain, including its own. `object` means any."""
+    """Return `kind` and the classes nested in its field annotations. `Any` is reported as `object`."""
     classes = set()
     for part in type_parts(kind):
         if isinstance(part, inspect.AnyType):
@@ -242,7 +259,10 @@ def _classes_in(kind: type) -> frozenset[type]:
 
 @cache
 def _is_related(kind: type, original: type) -> bool:
-    """True if `kind` could be a copy of `original`, because it shares a base class or all its members."""
+    """True if an instance of `kind` might have been made by copying an instance of `original`.
+
+    This is assumed if the two classes share a base class, or if `kind` has all the fields of `original`.
+    """
     shared = set(kind.__mro__) & set(original.__mro__)
     names = _declared_parts(_info_of(original), is_array=False).keys()
     has_all_members = bool(names) and names <= _declared_parts(_info_of(kind), is_array=False).keys()
@@ -255,7 +275,10 @@ def _may_contain_copy(kind: type, original: type) -> bool:
 
 
 def _declared_parts(info: inspect.Type, *, is_array: bool) -> dict[_Label, inspect.Type]:
-    """Return the types of the parts of a class or a fixed tuple, with the labels that `_split` gives them."""
+    """Return the field types of the class or fixed-length tuple that `info` describes.
+
+    They are keyed by position for a tuple or if `is_array` is set, and otherwise by MessagePack-encoded name.
+    """
     if isinstance(info, inspect.TupleType):
         return dict(enumerate(info.item_types))
     types = {each.encode_name: each.type for each in getattr(info, "fields", ())}
@@ -265,7 +288,7 @@ def _declared_parts(info: inspect.Type, *, is_array: bool) -> dict[_Label, inspe
 
 
 def _is_declared(info: inspect.Type, data: Any) -> bool:
-    """True if a type declares all members of an encoded value, at any depth."""
+    """True if the type `info` declares every attribute in the MessagePack value `data`, at any depth."""
     parts = _split(data)
     is_array = 0 in parts
     if not parts or isinstance(info, inspect.AnyType | inspect.CustomType | inspect.RawType):
@@ -287,11 +310,13 @@ def _is_declared(info: inspect.Type, data: Any) -> bool:
 
 
 def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]:
-    """Return a digest for each member path in a value, such as `.payment.cents`.
+    """Hash a call's arguments `value` attribute by attribute, to recognize retries across code versions.
 
-    Two calls count as equal if they agree on the paths that both have, so a member that only one version
-    declares makes no difference. A collection may be large, so it is hashed as a whole, under a path that
-    includes the `version` of the types. Across versions, at most its length is compared.
+    Return a digest for each attribute path, such as `.payment.cents`. Two calls count as equal if they agree
+    on the paths that both have, so an attribute that only one version declares makes no difference.
+
+    A collection is hashed as a whole. Its path includes `version`, a hash of the argument types, so its
+    contents are compared only between calls from the same version.
     """
     if (members := _members_of(value)) is not None:
         tag = value.__struct_config__.tag if isinstance(value, msgspec.Struct) else None
@@ -306,7 +331,7 @@ def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]
 
 
 def version_of(kind: Any) -> str:
-    """Return a short hash that changes if any class in an annotation gains or loses a member."""
+    """Return a short hash of the field names of all classes in the type annotation `kind`."""
     return _digest([part.encode_name for part in type_parts(kind) if isinstance(part, inspect.Field)]).hex()
 
 
@@ -323,7 +348,7 @@ def _digest(value: object) -> bytes:
 
 
 def _members_of(value: Any) -> dict[str, object] | None:
-    """Return the members of a Struct, dataclass, attrs class or NamedTuple by encoded name, else None."""
+    """Return {serialized field name: value} for a Struct, dataclass, attrs or NamedTuple, else None."""
     if isinstance(value, msgspec.Struct):
         return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
@@ -336,7 +361,10 @@ def _members_of(value: Any) -> dict[str, object] | None:
 
 
 def _children_of(value: object) -> dict[_Label, object]:
-    """Return an object's children, keyed by position or encoded name. Scalars and sets have none."""
+    """Return the items or attributes of `value`, keyed by position or by MessagePack-encoded name.
+
+    The result is empty for scalars and sets.
+    """
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     members = value if isinstance(value, dict) else _members_of(value)
@@ -357,7 +385,10 @@ def _keys_of(value: object) -> Collection[object]:
 
 
 def _split(data: bytes) -> dict[_Label, bytes]:
-    """Return the encoded parts of a MessagePack array or map. Other values have none."""
+    """Split a MessagePack array or map into its still-encoded items, keyed by position or encoded key.
+
+    The result is empty for any other type.
+    """
     if data and data[0] in _ARRAY_MARKS:
         return dict(enumerate(map(bytes, _split_array(data))))
     if not data or data[0] not in _MAP_MARKS:
@@ -378,6 +409,6 @@ def _join(parts: dict[Any, bytes]) -> bytes:
 
 
 def _paths_in(*values: bytes) -> set[tuple[_Label, ...]]:
-    """Return the paths of all nested parts of these encoded values."""
+    """Return the path to every item nested in the MessagePack `values`, as a tuple of keys and positions."""
     parts = [each for data in values for each in _split(data).items()]
     return {(label, *path) for label, part in parts for path in [(), *_paths_in(part)]}

@@ -66,11 +66,11 @@ class VirtualClock(Clock):
         return round(self._time() * 1e9)
 
     def cpu_ns(self) -> int:
-        """Return the virtual time, because a simulated member never waits for a CPU."""
+        """Return the CPU time used, which in a simulation equals the elapsed virtual time."""
         return self.now_ns()
 
     def spin(self, cpu_ns: int) -> None:
-        """Do nothing, because work takes no virtual time."""
+        """Return immediately instead of busy-waiting, because computation takes no virtual time."""
 
     def wall_ms(self) -> int:
         """Return the simulated wall-clock time, in milliseconds since the Unix epoch."""
@@ -95,11 +95,11 @@ class ThreadlessLoop(GuardedLoop):
         self.random = random
 
     def start_writer(self, _name: str, sync: Callable[[], None], on_synced: Callable[[int], None]) -> Any:
-        """Return a writer whose syncs take a random time in the range `sync_seconds`."""
+        """Return a stand-in for an fsync thread, which calls `sync` and `on_synced` after a random delay."""
         return _DelayedWriter(self, sync, on_synced)
 
     def start_worker(self, _name: str) -> Any:
-        """Return this loop as the worker so that jobs run synchronously."""
+        """Return this object in place of a worker thread. Its `submit` runs each job synchronously."""
         return self
 
     def submit(self, job: Callable[[], object], on_done: Callable[[object], None] | None = None) -> None:
@@ -152,7 +152,8 @@ class _CrashingStore(KvStore):
         super().__init__(path, create=is_new, options=options)
 
     def close(self) -> None:
-        """Discard unflushed writes, as a crash would. RocksDB flushes on close, so restore the old files."""
+        """Close the store and discard its unflushed writes, as a crash would."""
+        # RocksDB flushes on close, so restore the files as they were before.
         before = Path(shutil.copytree(self._path, self._path.with_name("crashed")))
         super().close()
         shutil.rmtree(self._path)

@@ -139,10 +139,10 @@ def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
 def _open_to_read(
     keyspace: Keyspace, text: bytes, paths: list[Path], *, is_deep: bool
 ) -> Generator[None, None, Search]:
-    """Parse a document's JSON `text` as `decode_along` does, and return an object that evaluates `paths`.
+    """Parse the parts of the JSON `text` that `paths` need, and return a `Search` that evaluates paths on it.
 
-    This generator yields before parsing so that the read of a large document pauses there. While that read
-    is queued, it holds only the text, and not the much larger parsed form.
+    With `is_deep`, the children of the selected values are parsed too. This generator yields once before
+    parsing so that a read that has to wait holds only the text, and not the much larger parsed form.
     """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP) if len(text) < WORK_PER_STEP else WORK_PER_STEP
     yield
@@ -513,8 +513,8 @@ def _put(
 ) -> bool:
     """Write the value `json` at the path `name` in the document at `key`. Return False if nothing was set.
 
-    Existing values are replaced, or patched if `merges` is True. If the path selects nothing, its last name
-    is added to each parent object. `condition` is b"nx", b"xx" or empty.
+    Existing values are replaced, or patched if `merges` is True. If a path such as `$.a.b` selects nothing,
+    the member `b` is added to the object at `$.a`. `condition` is b"nx", b"xx" or empty.
     """
     text = find_text(keyspace, key)
     value = parse(keyspace, json)
@@ -547,9 +547,10 @@ def _put(
 
 
 def _parents_of_new_member(keyspace: Keyspace, search: Search, path: Path) -> list[Value]:
-    """Return the objects to which the last name in `path` can be added, such as `$.a[*]` for `$.a[*].b`.
+    """Return the JSON objects in which JSON.SET should create a member when `path` matches nothing.
 
-    There are none unless the path ends in a single name. Raises CommandError if it names one array element.
+    For `$.a[*].b`, these are the objects that `$.a[*]` selects. The list is empty unless the path ends in a
+    member name. Raises CommandError if the path refers to a single array element, which is then out of range.
     """
     last = path.segments[-1]
     if last.is_static and type(last.selectors[0]) is str:
@@ -561,7 +562,7 @@ def _parents_of_new_member(keyspace: Keyspace, search: Search, path: Path) -> li
 
 
 def _merged(target: Value, patch: Value) -> Value:
-    """Apply a merge patch (RFC 7396). An object is changed in place, and never shared with the patch."""
+    """Return `target` with the JSON merge `patch` (RFC 7396) applied. May modify `target` in place."""
     if type(patch) is not dict:
         return patch
     if type(target) is Unparsed:
@@ -697,7 +698,10 @@ def _on_arithmetic(operation: Callable[[Any, Any], Any], keyspace: Keyspace, arg
 
 
 def _power(base: Any, exponent: Any) -> Any:
-    """Return `base ** exponent` for two ints or two floats, or infinity if that type cannot hold it."""
+    """Return `base ** exponent` for two ints or two floats.
+
+    Infinity signals an invalid result: an overflow, a math domain error, or a negative integer exponent.
+    """
     if type(base) is int:
         is_too_large = abs(base) > 1 and exponent >= 64  # computing it could take hours
         return math.inf if exponent < 0 or is_too_large else base**exponent

@@ -78,7 +78,8 @@ def parse(keyspace: Keyspace, text: bytes) -> Value:
 
 
 def _check_depth(value: Value, text: bytes) -> None:
-    """Raise CommandError if `value` is nested too deeply. Its unparsed parts were checked when stored."""
+    """Raise CommandError if `value`, whose JSON encoding is `text`, nests more than DEPTH_MAX levels."""
+    # Unparsed parts are skipped, because they were checked when they were stored.
     if _count(text, b"[{") <= DEPTH_MAX:
         return
     level = [[value]]
@@ -95,7 +96,10 @@ def _check_depth(value: Value, text: bytes) -> None:
 
 
 def _with_short_integers(value: Value) -> Value:
-    """Convert integers beyond 64 bits in `value` to floats, as RedisJSON does. Raises OverflowError."""
+    """Return a copy of `value` with integers beyond 64 bits converted to floats, as in RedisJSON.
+
+    Raises OverflowError if an integer is too large even for a float.
+    """
     if type(value) is list:
         return [_with_short_integers(item) for item in value]
     if type(value) is dict:

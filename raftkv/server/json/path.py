@@ -100,10 +100,11 @@ class Path:
 def decode_along(
     text: bytes | Unparsed, paths: list[Path], *, is_deep: bool = False, depth: int = 0
 ) -> Value:
-    """Parse as much of a stored document as a search for `paths` needs. The rest stays `Unparsed`.
+    """Parse only the parts of the JSON `text` that are needed to evaluate `paths`, and return the result.
 
-    A selected value is always parsed, but its children only with `is_deep`. Everything below a segment other
-    than a single name or index is parsed in full. `depth` is the number of segments that led to `text`.
+    Other values stay `Unparsed`, as do the children of a selected value unless `is_deep` is set. Everything
+    below a wildcard, slice or filter is parsed. In recursive calls, `depth` counts the path segments
+    already followed.
     """
     if (
         len(text) < _PARTLY_PARSED_BYTES_MIN
@@ -135,7 +136,7 @@ class Match(msgspec.Struct, gc=False):
 
 
 class Search:
-    """Evaluates JSON paths on one document, which must be parsed along these paths.
+    """Evaluates JSON paths on one document. The parts that the paths visit must already be parsed.
 
     Costly operations, such as regex matches, add to `keyspace.work` so that the caller knows when to pause.
     """
@@ -189,7 +190,10 @@ class Search:
             yield None
 
     def _filter_scalar(self, match: Match, selectors: tuple[Selector, ...]) -> Iterator[Match | None]:
-        """Yield the scalar `match` if it passes a filter, as in `$.stock[?(@>0)]`. Skip other selectors."""
+        """Yield the scalar `match` for each filter in `selectors` that it passes, as in `$.stock[?(@>0)]`.
+
+        None is yielded after each selector so that the caller can pause.
+        """
         for selector in selectors:
             if isinstance(selector, Condition) and (yield from self._holds(selector, match)):
                 yield match
@@ -290,7 +294,7 @@ def _compile_regex(pattern: bytes) -> Any:
 def _keys_of(container: Value, selector: Selector) -> Iterable[Any]:
     """Return the names or indexes in an object or array that `selector` chooses.
 
-    For a filter these are all of them, and the caller tests each value.
+    For a filter, all names or indexes are returned, and the caller must test each value.
     """
     if selector is None or isinstance(selector, Condition):
         return container if type(container) is dict else range(len(container))

@@ -55,7 +55,7 @@ _ENVIRONMENT: Final = _Environment(well_typed=False, unicode_escape=False)
 
 
 def parse_path(text: bytes) -> Path:
-    """Parse a JSONPath such as `$.a.b`, or a legacy path such as `.a.b` or `a.b`. Raises CommandError."""
+    """Parse a JSONPath (`$.a.b`) or a legacy path (`.a.b`, `a.b`). Raises CommandError if it is invalid."""
     is_legacy = text[:2] not in (b"$", b"$.", b"$[")
     try:
         if len(text) > PATH_BYTES_MAX:

@@ -505,8 +505,8 @@ def _read_released(
 ) -> None:
     """Read the ids of the pending entries released by XNACK, and add these entries to `group`.
 
-    `unowned` has the delivery time and count of the entries that are not assigned yet. Each id that is read
-    is removed from it.
+    `unowned` maps the id of each pending entry without a consumer to its (delivery time, delivery count).
+    The ids that are read are removed from `unowned`.
     """
     for _ in range(reader.length()):
         require((entry_id := reader.take(ID_BYTES)) in unowned)

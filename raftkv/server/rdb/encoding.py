@@ -228,7 +228,7 @@ class RdbBytes:
         return (b"%d" % self.integer(width, signed=True) for _ in range(count))
 
     def whole(self) -> Iterator[bytes]:
-        """Yield all bytes as one item, for a list node that holds a plain element, not a listpack."""
+        """Yield the entire buffer as one item. This decodes a plain quicklist node, which has one element."""
         yield self._data
 
 
@@ -305,7 +305,7 @@ class RdbDecoder(RdbBytes, ABC):
         """
 
     def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
-        """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
+        """Lazily read the elements of a list, set, hash or sorted set that has the RDB type `code`.
 
         Elements are (item,) for lists and sets, (field, value) for hashes, and (member, score) for sorted
         sets. A score is a float or a byte string, and is not validated.
@@ -390,7 +390,10 @@ class PayloadReader(RdbDecoder):
         self._keyspace.check_time()
 
     def string(self) -> bytes:
-        """Read a string and charge it to the memory limit. Also raises StringTooLong, TooLarge, TooSlow."""
+        """Read an RDB string, and count its size toward the command's memory limit.
+
+        Raises StringTooLong, TooLarge or TooSlow if the string length, memory or time limit is exceeded.
+        """
         text = super().string()
         self.count_item(len(text))
         return text
@@ -489,7 +492,10 @@ class PayloadWriter:
         self.string(packed)
 
     def _pads_back_length(self) -> bool:
-        """True if listpack back-lengths are padded for older servers; see `_PADDED_SIZES`. False for DUMP."""
+        """True if the length that ends a listpack item must be encoded for older servers. False for DUMP.
+
+        For a few item sizes, Redis before 8.8 and Valkey before 9.1 expect an extra leading zero byte.
+        """
         return False
 
     def finish(self, version: int) -> bytes:

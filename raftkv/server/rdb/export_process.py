@@ -23,8 +23,9 @@ from raftkv.server.rdb.file_writer import ExportProgress, write_rdb
 def write_sync_reply(checkpoint: Path, form: str, out: BinaryIO) -> None:
     """Write the SYNC reply, an RDB export of the RocksDB `checkpoint`, to `out`.
 
-    `form` is "keys" or "functions". Raises StorageFailure if the checkpoint can't be read, after writing an
-    error reply if nothing was written yet. Raises OSError if writing to `out` fails.
+    `form` is "keys" for all data, or "functions" for only the Lua libraries. If the checkpoint can't be read,
+    this sends an error reply, unless output has already started, and raises StorageFailure. Raises OSError
+    if writing to `out` fails.
     """
     mark = secrets.token_hex(20).encode()
     has_begun = False

@@ -49,10 +49,11 @@ class Exports:
 
     @contextlib.contextmanager
     def running(self, form: str) -> Iterator[int]:
-        """Run an export process for the current state while the block runs. Raises OSError.
+        """Export the node's data as an RDB file in a child process, for the duration of the `with` block.
 
-        Yields a non-blocking pipe with the SYNC reply, which may be an error or incomplete. `form` is "keys"
-        or "functions"; see `export_process`.
+        Yields the descriptor of a non-blocking pipe that carries the SYNC reply. If the export fails, the
+        reply is an error or is truncated. `form` is "keys" for all data, or "functions" for only the Lua
+        libraries. Raises OSError if the pipe cannot be created.
         """
         assert not self.is_busy, "another export is running"
         read_end, write_end = os.pipe()

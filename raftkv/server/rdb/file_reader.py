@@ -397,7 +397,7 @@ class RdbReader(RdbDecoder):
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
         """Return a RESTORE command that sets `key` to the encoded `value` of RDB type `code`.
 
-        If a node would reject the command, `blocker` is set to the reason.
+        The command is tested in a dry run. If a node would reject it, the reason is saved in `self.blocker`.
         """
         payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
         command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
@@ -458,7 +458,7 @@ class RdbReader(RdbDecoder):
     def _bare_groups(self, code: int) -> Iterator[bytes]:
         """Read a stream's consumer groups, and yield their RDB bytes with all pending entries left out.
 
-        The XADD IDMP deduplication state follows, if RDB type `code` includes it.
+        For Redis 8.6 and later formats (RDB type `code`), the XADD IDMP deduplication state is yielded last.
         """
         first = self._pos
         groups_count = self.length()
@@ -511,8 +511,8 @@ class RdbReader(RdbDecoder):
     def _pending(self, code: int, key: bytes) -> Iterator[Command]:
         """Yield the commands that recreate the pending entries of all consumer groups of the stream `key`.
 
-        The stream is empty before and after these commands. Deleted entries may still be pending, but XCLAIM
-        ignores an id whose entry is missing, so each id gets a placeholder entry first.
+        XCLAIM ignores ids that are not in the stream, so the commands add a placeholder entry for each id,
+        claim it, and then trim the placeholders. They must run before the real entries are added.
         """
         empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
         last_id = b""

@@ -74,14 +74,15 @@ def write_rdb(
     has_keys: bool = True,
     pattern: re.Pattern[bytes] | None = None,
 ) -> ExportProgress:
-    """Encode closed RocksDB states as one RDB file, and pass it to `on_chunk` in chunks. Return the totals.
+    """Export RocksDB checkpoints as one RDB file, passed to `on_chunk` in chunks. Return the key counts.
 
-    `states` maps each shard's directory to the slots to export, or to None for the slots that the shard
-    serves. `loader` is the kind of server that will load the file. The file contains the function libraries
-    and, with `has_keys`, the keys. With `pattern`, only fully matching keys are written. Creates a temporary
-    directory inside each state.
+    `states` maps each shard's checkpoint directory to the slots to export, or to None for the slots that the
+    shard serves. `loader` is the kind of server that will load the file. The file contains the function
+    libraries and, with `has_keys`, the keys. With `pattern`, only fully matching keys are written. Creates a
+    temporary directory inside each checkpoint.
 
-    Raises ExportRefused (possibly after some chunks), StorageFailure, and any OSError from `on_chunk`.
+    Raises ExportRefused, possibly after some chunks, if `loader` is "both" and Redis and Valkey versions
+    encode the data differently. Raises StorageFailure if a checkpoint cannot be read.
     """
     # The header depends on all shards. They are opened one at a time, to bound memory and open files.
     counts: list[layout.KeyCount] = []

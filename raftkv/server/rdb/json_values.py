@@ -65,7 +65,8 @@ def write_text(out: PayloadWriter, text: bytes) -> None:
 def read_text(reader: PayloadReader) -> bytes:
     """Read a RedisJSON value after its type byte, and return its JSON text, which is not validated.
 
-    Raises CommandError if the value is malformed or belongs to another module, and `reader`'s limit errors.
+    Raises CommandError if the value is malformed or belongs to another module. `reader` raises if the value
+    exceeds a size or time limit.
     """
     type_id = reader.length()
     if type_id == _TYPE_ID << _VERSION_BITS:

@@ -54,8 +54,8 @@ def on_replconf(session: Session, args: list[bytes]) -> Reply:
 async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Reply:
     """Send an RDB file that includes all previously acknowledged writes, then close the connection.
 
-    A replica falls back to SYNC when PSYNC fails, so a client must first identify itself as a backup tool,
-    with REPLCONF or with CLUSTER NODES, which `redis-cli --cluster backup` sends and a replica never does.
+    Only backup tools are served, not Redis replicas. A client counts as a backup tool once it has sent
+    REPLCONF RDB-ONLY or RDB-FILTER-ONLY, or CLUSTER NODES, as `redis-cli --cluster backup` does.
     """
     if not session.rdb_form:
         return Error(f"ERR SYNC is only supported for redis-cli --rdb (6.2 or later): {_NO_STREAM}")

@@ -38,9 +38,10 @@ class ScriptHost(Protocol):
         """Return the source of the script stored under `sha`, a SHA-1 digest in lowercase hex, or None."""
 
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
-        """Compile and store a script, and return its SHA-1 digest. Raises InvalidScript, CommandError.
+        """Compile and store a script, and return its SHA-1 digest.
 
         With `may_evict`, as for EVAL, newer scripts may evict it. Otherwise it stays until SCRIPT FLUSH.
+        Raises InvalidScript if it does not compile, and CommandError if there is no space to store it.
         """
 
     def flush(self) -> None:
@@ -49,7 +50,8 @@ class ScriptHost(Protocol):
     def evaluate(self, sha: bytes, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
         """Run the stored script with the digest `sha`, and return its reply, or -NOSCRIPT.
 
-        Raises ScriptAborted or LimitExceeded at a limit, and CommandError if the script has just timed out.
+        Raises ScriptAborted or LimitExceeded if it exceeds a time or memory limit. Raises CommandError,
+        without running the script, if it is temporarily blocked because earlier calls timed out.
         """
 
 

@@ -46,7 +46,8 @@ class FunctionHost(Protocol):
     def register(self, name: bytes, code: bytes) -> Library:
         """Run a library's `code`, and return the library with the functions that it registers.
 
-        Nothing is stored. Raises InvalidScript, ScriptAborted, CommandError.
+        Nothing is stored. Raises InvalidScript if the code fails to load, ScriptAborted if it exceeds a time
+        or memory limit, and CommandError if it is temporarily blocked because earlier scripts timed out.
         """
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:

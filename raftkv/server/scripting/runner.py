@@ -83,7 +83,7 @@ class TimedOutScripts:
 
 
 class Scripts:
-    """Owns the node's Lua engine. Implements `Scripting`, which documents the methods."""
+    """Holds a node's Lua engine and its record of timed-out scripts, and creates `ScriptRunner`s."""
 
     def __init__(self, settings: ServerSettings, hooks: NodeHooks = NO_HOOKS) -> None:
         self.engine = LuaEngine(lambda: settings.config)
@@ -258,10 +258,10 @@ class ScriptRunner:
     # -- PythonHost -------------------------------------------------------------------------
 
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
-        """Call `run`, the body of the operator's Python command `name`, and return its reply.
+        """Call `run`, the body of the custom Python command `name`, and return its reply.
 
-        Raises ScriptAborted at a limit or if the reply is an error, which rolls back the writes.
-        Raises CommandError if the command is rejected because of recent timeouts.
+        Raises ScriptAborted, which rolls back the writes, if the command times out or its reply is an error.
+        Raises CommandError if it is temporarily blocked because earlier scripts timed out.
         """
         self._begin(name, is_readonly)
         self._has_keys = True  # unknown here, so assume that it does
@@ -274,7 +274,7 @@ class ScriptRunner:
     # -- redis.call -------------------------------------------------------------------------
 
     def _call(self, args: list[bytes]) -> Reply:
-        """Check, run and count the command `args` for the running script, and return its reply."""
+        """Implement `redis.call`: validate and run the command `args`, update stats, and return the reply."""
         spec = self.commands.known(args[0])
         if spec is None or not spec.args_min <= len(args) <= spec.args_max:
             try:
@@ -322,11 +322,11 @@ class ScriptRunner:
     def _refusal(self, spec: CommandSpec, args: list[bytes]) -> Error | None:
         """Return the error if the running script may not call the command `args`, or None if it may.
 
-        Raises ScriptAborted if the disk is full and the script has earlier effects, which must be undone.
-
-        Callers skip this unless the command is `noscript` or `_is_restricted` is set, so that flag must cover
-        every other reason.
+        Raises ScriptAborted, to roll the script back, if the command is rejected for lack of disk space after
+        the script has already written or published something.
         """
+        # `_call` skips this unless the command is `noscript` or `_is_restricted` is set, so that flag must
+        # cover every other reason.
         if "noscript" in spec.flags:
             return NOT_FROM_SCRIPT
         user = self.context.user

@@ -61,7 +61,7 @@ def is_evictable(rows: WriteBatch, sha: bytes) -> bool:
 
 
 def is_unused(rows: WriteBatch, sha: bytes) -> bool:
-    """True if the script `sha` is evictable, and was not used since eviction last considered it."""
+    """True if the script `sha` is evictable and its "recently used" bit for CLOCK eviction is clear."""
     return rows.get(_USE_PREFIX + sha) == _UNUSED
 
 
