@@ -268,9 +268,6 @@ class SimulatedCluster(Generic[_Member]):
 
         After a restart, the replica rejoins as a new member if the remaining voters have a quorum. You can
         still access it as `cluster[number]`.
-||||||| base
-        When restarted, it keeps its number but rejoins with a new ID, provided that the remaining voters
-        have a quorum.
         """
         self._check(number)
         async with self._changing:
