@@ -48,7 +48,7 @@ def is_url(text: str) -> bool:
 
 
 def split_list(text: str) -> list[str]:
-    """Split a comma- or space-separated list of addresses and URLs. The result is never an empty list."""
+    """Split a comma- or space-separated list of addresses and URLs. Return `[text]` if it has no items."""
     return _ITEM.findall(text) or [text]
 
 
@@ -91,7 +91,11 @@ def parse_url(text: str, *, source: str, password_variable: str) -> Url:
 
 
 def client_context(cacert: str = "", cert: str = "", key: str = "") -> ssl.SSLContext:
-    """Return a TLS context that verifies the server's certificate and hostname. Raises ConfigError."""
+    """Return a TLS context that verifies the server's certificate and hostname.
+
+    The arguments are optional file paths. Raises ConfigError if a file cannot be loaded, or if `key` is given
+    without `cert`.
+    """
     if key and not cert:
         raise ConfigError("requires --cert", source="--key")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -86,14 +86,14 @@ class MemberRow:
         return self.role in ("leader", "voter")
 
     def is_at(self, host: str, port: int, peer_port: int) -> bool:
-        """True if the member is at `host` and has either this client port or this peer port.
+        """True if the member's host is `host`, and its client port or its peer port matches.
 
-        With TLS, `self.port` is the member's TLS port.
+        One port is enough, because a client that connects with TLS sees a different client port.
         """
         return self.host.lower() == host.lower() and (self.port == port or self.peer_port == peer_port)
 
     def as_json(self) -> dict[str, object]:
-        """Return the object that `--json` prints."""
+        """Return the fields as a dict for `--json` output. `shard` is omitted in an unsharded cluster."""
         return {key: getattr(self, key) for key in MemberRow.__slots__ if key != "shard" or self.shard}
 
 
@@ -250,8 +250,8 @@ class ClusterClient:
     async def select_node(self, *, needs_one_group: bool = False) -> None:
         """Select the healthiest seed node, and discard the seed nodes that belong to other Raft groups.
 
-        With `needs_one_group`, nodes from different shards or clusters are an error, because a member id
-        would then refer to a different node whenever the first seed node is down.
+        With `needs_one_group`, raise AdminError if the seed nodes belong to different shards or clusters.
+        Commands that take a member id need this check, because ids are unique only within one group.
         """
         if len(self.nodes) == 1:
             return
@@ -308,9 +308,10 @@ class ClusterClient:
             await self.wait(reason)
 
     async def discover(self, *, seconds_max: float = _REPLY_SECONDS) -> list[MemberRow]:
-        """Fetch the member list from any node, add the members to the known nodes, and return them.
+        """Fetch and return the member list from any node, and add the members to the known nodes.
 
-        Another cluster may reuse an address, so a node that lists no previously seen member is skipped.
+        A reply that has no member in common with earlier replies is ignored and the next node is tried,
+        because another cluster has taken over that address.
         """
         while True:
             try:
@@ -355,9 +356,10 @@ class ClusterClient:
             await self.wait("no response from the leader")
 
     async def try_on_leader(self, *words: Word) -> Any:
-        """Run a command that only the leader accepts, at most once. Call `members` first.
+        """Send a command to the leader that a preceding call to `members` found, and return the reply.
 
-        Return the reply, or None if it is unknown whether the command took effect.
+        The command is retried only if it certainly had no effect. Return None if the outcome is unknown, for
+        example because the connection broke.
         """
         if not any(each.is_connected for each in self._pool.idle[self.nodes[0], self.login]):
             await self.members()  # a new connection may reach a different process, so check again
@@ -406,7 +408,10 @@ class ClusterClient:
 
 
 def combined(failures: Collection[NodeUnavailable]) -> AdminError:
-    """Merge per-node failures into one error. A password error takes precedence, so the CLI can prompt."""
+    """Merge per-node failures into one error.
+
+    A PasswordRefused among them is returned as is, so that the CLI can prompt for a password.
+    """
     for failure in failures:
         if isinstance(failure, PasswordRefused) or len(failures) == 1:
             return failure
@@ -428,7 +433,7 @@ def _not_ready(node: Address, refusal: Refused) -> NodeUnavailable:
 
 
 def _rows_of(node: Address, reply: Any) -> list[MemberRow]:
-    """Decode the reply to RAFT MEMBERS. Raises NodeUnavailable."""
+    """Decode the reply to RAFT MEMBERS. Raises NodeUnavailable if the reply is malformed."""
     rows = []
     try:
         for member in reply:

@@ -116,8 +116,8 @@ class NodeClient:
     async def ask(self, *requests: bytes, seconds_max: float) -> list[object]:
         """Send encoded requests and return the replies. Errors are returned as hiredis.ReplyError.
 
-        DNS resolution does not count toward `seconds_max`. Raises PasswordRefused, ConnectionBroken or
-        NodeUnavailable.
+        DNS resolution does not count toward `seconds_max`. Raises NodeUnavailable, or a subclass, if the
+        connection fails or times out, or if the node denies access.
         """
         is_new = self._streams is None
         replies = await self._ask(requests, seconds_max)
@@ -233,7 +233,10 @@ class NodeClient:
 
 
 def _redirect_port(replies: list[object]) -> int | None:
-    """Return the cluster port that a Sentinel port redirects to in `replies`. None without a redirect."""
+    """Return the port to reconnect to if `replies` contains a wrong-port error, otherwise None.
+
+    A node's Sentinel port rejects RAFT commands with this error, which names the node's cluster port.
+    """
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError) and Refused(reply).code == ErrorCode.WRONG_PORT:
             return int(str(reply).split()[1])

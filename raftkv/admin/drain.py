@@ -23,9 +23,10 @@ _LOGIN_SECONDS_MAX: Final = 30
 
 
 async def drain(cluster: ClusterClient) -> str:
-    """Drain the node that `cluster` is connected to. Once it is safe to stop, return a message saying why.
+    """Wait until the client's only node can be stopped safely, and return the reason why it is safe.
 
-    Raises NodeUnavailable, or AdminError on timeout.
+    Polls the node with RAFT DRAIN. Raises AdminError if the node is unreachable or rejects the command, or on
+    timeout.
     """
     (node,) = cluster.nodes
     began_s = time.monotonic()

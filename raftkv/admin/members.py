@@ -84,7 +84,10 @@ async def add(
 
 
 async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
-    """Wait for a learner to catch up, promote it to voter, and return the member. Raises AdminError."""
+    """Wait for a learner to catch up, promote it to voter, and return the updated member.
+
+    Raises AdminError if the node is not a member, if the leader rejects the change, or on timeout.
+    """
     while True:
         row = next((row for row in await cluster.members() if row.id == node_id), None)
         if row is None:

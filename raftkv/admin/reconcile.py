@@ -30,7 +30,7 @@ class Plan:
     to_remove: list[MemberRow]
 
     def addresses(self) -> dict[str, list[str]]:
-        """Return the HOST:PORT of the nodes to "add", to "promote" and to "remove"."""
+        """Return a dict that maps "add", "promote" and "remove" to the HOST:PORT of each affected node."""
         return {
             "add": [each.address for each in self.to_add],
             "promote": [str(each.address) for each in self.to_promote],

@@ -61,9 +61,10 @@ def run_backup(archive: Archive, job: Job) -> int:
     """Back up every shard once or, with `job.is_following`, continuously until SIGTERM or SIGINT.
 
     Return the restore point of a one-time backup as a Unix time in milliseconds, or 0 for a continuous one.
-    Raises AdminError, StorageFailure and OSError. A continuous backup logs these errors and retries, unless
-    the archive fails before the first write, which suggests a wrong URL or wrong credentials.
-    Raises ConfigError rather than add unencrypted data to an encrypted archive.
+
+    A failed backup raises AdminError, StorageFailure or OSError. A continuous backup logs the error and
+    retries instead, unless the archive is inaccessible at startup, which suggests a wrong URL or credentials.
+    Raises ConfigError if the archive is encrypted but no encryption key was given.
     """
     archive.become_owner()
     return asyncio.run(_Run(archive, job).run())
@@ -154,7 +155,10 @@ class _Run:
 
     @property
     def _changed_ms(self) -> int:
-        """The time of the latest write on any shard, or -1 if unsharded. Each shard must archive past it."""
+        """The time of the latest archived write on any shard, which every shard's backup must reach.
+
+        It is -1 if the cluster is unsharded, or if the job is limited to one shard.
+        """
         return max(each.changed_ms for each in self._archivers.values()) if self._needs_common_time else -1
 
     # -- discovery and health reports ---------------------------------------------------------
@@ -215,7 +219,10 @@ class _Run:
             await self._adopt(0 if view is None else number, cluster_id, members, first_id, numbers)
 
     async def _claim(self, cluster_id: str, *, renews: bool) -> None:
-        """Check that this cluster may write to the archive. Stop archiving if another holds the lease."""
+        """Check that the cluster may write to the archive and, with `renews`, acquire or extend its lease.
+
+        If another cluster holds the lease, stop all archivers and raise ArchiveInUse.
+        """
         if not self._archivers and await asyncio.to_thread(self._archive.lacks_public_keys):
             raise ConfigError(f"{self._archive.url} is encrypted; pass --encrypt-to or use another archive")
         try:
@@ -230,9 +237,10 @@ class _Run:
     async def _adopt(
         self, number: int, cluster_id: str, members: list[Address], first_id: str, numbers: tuple[int, ...]
     ) -> None:
-        """Register a group in the archive, and start its archiver if it is not running yet.
+        """Register shard `number` in the archive, and start its archiver if it is not running yet.
 
-        `first_id` is the cluster id of shard 1, and `numbers` lists all shards. Both are empty if unsharded.
+        `first_id` is the cluster id of shard 1, and `numbers` lists all shard numbers. For an unsharded
+        cluster, both are empty and `number` is 0.
         """
         archiver = self._archivers.get(number or FIRST_SHARD)
         cluster_archive = None if archiver is None else archiver.cluster_archive
@@ -275,7 +283,8 @@ class _Run:
     async def _report(self) -> None:
         """Report the backup's health to all nodes and to the readiness callback.
 
-        All shards get the same report, because a restore needs them all and a failing one may be unreachable.
+        Every shard is sent the same report, because a restore needs the backups of all shards, and because
+        an unreachable shard cannot be notified of its own backup failure.
         """
         failure = next(self._current_failures(), "")
         if not (failure or self._archivers):
@@ -310,7 +319,11 @@ class _Run:
     # -- per-group tasks ----------------------------------------------------------------------
 
     async def _copy_log(self, archiver: Archiver) -> None:
-        """Archive a group's log once per round, or sooner if the group is idle and another shard changes."""
+        """Archive a group's new log entries every `ROUND_SECONDS`, until canceled.
+
+        An idle shard is also archived as soon as another shard archives a write, so that all shards can be
+        restored to the time of that write.
+        """
         # The time of the last entry if the previous round archived nothing, otherwise -1.
         stalled_ms = -1
         while True:
@@ -350,7 +363,11 @@ class _Run:
     async def _retry(
         self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
     ) -> None:
-        """Retry `step` until it succeeds. Raises AdminError on a fatal failure; see `run_backup`."""
+        """Call `step` until it succeeds. `subject` names the shard or cluster in log messages.
+
+        Raises AdminError if a one-time backup runs out of attempts or cannot access the archive, or if a
+        continuous backup cannot access the archive at startup.
+        """
         pause_s = _RETRY_SECONDS
         failures_count = 0
         warn_at_s = time.monotonic()

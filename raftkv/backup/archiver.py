@@ -190,8 +190,8 @@ class Archiver:
     async def check(self) -> None:
         """Check the latest restore point for missing objects, and schedule a snapshot if there are any.
 
-        The timeline continues, because the new snapshot needs none of the earlier log and uploads missing
-        files again. A false alarm therefore causes an extra snapshot but loses no restore point.
+        The new snapshot uploads any missing files again and joins the current timeline, so a false alarm
+        costs an extra snapshot but loses no restore point.
         """
         if (chain := self._chain) is None or not (snapshot_ms := chain.snapshot_ms):
             return
@@ -233,16 +233,27 @@ class Archiver:
             await self._hold(chain.end.index)
 
     async def release_log(self) -> None:
-        """Let the nodes compact their logs again. On unreachable nodes, the hold expires automatically."""
+        """Let the nodes compact the log entries that they retained for this backup.
+
+        Failures are ignored, because a node stops retaining the entries after a timeout anyway.
+        """
         with contextlib.suppress(AdminError):
             await self._hold(0)
 
     async def _hold(self, *numbers: int) -> None:
-        """Send RAFT BACKUP HOLD to all nodes. `numbers` are its arguments `first [time]`."""
+        """Make all nodes retain their log for this backup, with RAFT BACKUP HOLD.
+
+        `numbers` are the first index to retain (0 releases the log) and, optionally, the cluster time up to
+        which the archive is restorable.
+        """
         await call_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
     async def copy_log(self, *, beyond_ms: int = -1) -> None:
-        """Archive all applied entries. If needed to get past time `beyond_ms`, have the leader append one."""
+        """Archive the log entries that the group has applied since the last archived entry.
+
+        If the archive still does not extend past the cluster time `beyond_ms`, have the leader append an
+        empty entry with the current time, and archive that too.
+        """
         async with self._copying:
             if (chain := self._chain) is None:
                 return
@@ -256,7 +267,7 @@ class Archiver:
     async def _catch_up(self, chain: _Chain, states: States) -> None:
         """Archive the log up to the highest applied index in `states`, reading from followers if possible.
 
-        End the timeline if no node can continue it.
+        If no node still has the last archived entry, end the timeline. The next snapshot starts a new one.
         """
         goal = max(state.applied_index for state in states.values())
         leader = leader_of(states)
@@ -281,10 +292,10 @@ class Archiver:
         self._give_up(chain, reasons[leader], is_certain=len(reasons) >= len(states[leader].members))
 
     def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
-        """End the timeline because the leader's log does not continue it, or raise AdminError to retry.
+        """End the current timeline, because the leader's log does not contain the last archived entry.
 
-        A leader with a full disk discards its log, but a lagging or unresponsive follower may still have
-        the entries. `is_certain` is True if there is no such follower.
+        Unless `is_certain`, a lagging or unreachable follower may still have that entry. A continuous backup
+        then raises AdminError instead for up to `GAP_WAIT_SECONDS`, so that the caller retries.
         """
         if self._job.is_following and not is_certain:
             if chain.gap_at_s is None:
@@ -363,7 +374,11 @@ class Archiver:
             corrupt_ids = [] if leader is None else states[leader].corrupt_ids
 
             def rank(node: Address) -> tuple[bool, ...]:
-                """Rank snapshot sources: a one-time backup's --node, then the last source, then followers."""
+                """Return a sort key that puts the preferred snapshot sources first.
+
+                The order is: nodes that the user specified (in a one-time backup), the node that took the
+                previous snapshot, followers, and the leader.
+                """
                 if not job.is_following and node in job.seeds:
                     return ()
                 return states[node].node_id != self._source_id, node == leader
@@ -390,9 +405,10 @@ class Archiver:
                     log.warning("%s: %s; trying the next node", self, failure)
 
     async def _await_snapshot(self, download: Download, node: Address, state: SourceState) -> Manifest:
-        """Have a node take a snapshot, renewing the log hold while waiting, and return the manifest.
+        """Have a node take a snapshot, and return its manifest.
 
-        Raises AdminError on failure, including if the node becomes unresponsive.
+        While waiting, keep the nodes from compacting log entries that are not archived yet. Raises AdminError
+        on failure, including if the node becomes unresponsive.
         """
         making = asyncio.create_task(download.begin(state, may_be_stale=self._job.may_be_stale))
         try:
@@ -412,7 +428,11 @@ class Archiver:
     async def _download(
         self, node: Address, state: SourceState, latest: Timeline | None, *, is_current: bool
     ) -> None:
-        """Download a node's snapshot into the archive. See `reverts_before` for the last two arguments."""
+        """Have a node take a snapshot, and copy it into the archive, starting a new timeline if needed.
+
+        `latest` is the archive's latest timeline, and `is_current` is True if the node is known to be up to
+        date. Both are used to detect that the cluster's volumes were rolled back.
+        """
         job = self._job
         if self.needs_first_snapshot:  # the log from a failed attempt is useless without a snapshot
             async with self._copying:
@@ -486,7 +506,7 @@ def name_of(url: str) -> str:
 
 
 def _last_change_ms(entries: Sequence[Entry]) -> int:
-    """Return the time of the last entry that changes rows, or 0."""
+    """Return the cluster time of the last entry that modifies data, or 0 if none does."""
     for entry in reversed(entries):
         if entry.kind is COMMAND:
             payload = decode_payload(entry.payload)

@@ -46,10 +46,10 @@ class RestoreRequest:
 
 
 def restore_if_new(request: RestoreRequest, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
-    """Restore the data directory if all configured members are empty, waiting for them indefinitely.
+    """Restore this node's data directory from a backup, but only if no configured member has data.
 
-    Return a summary, as `restore_node` does. Raises AdminError, ConfigError, DataDirRefused, StorageFailure
-    or OSError, in which case the node must not be started.
+    Waits indefinitely for the other members. Return the lines of a summary for the operator. A failure raises
+    AdminError, ConfigError, DataDirRefused, StorageFailure or OSError, and the node must not be started.
     """
     check_volume(config.data_dir, config.data_mount)
     if not may_be_restored_into(Path(config.data_dir)):
@@ -98,9 +98,10 @@ class _FirstStart:
         return [f"nothing to restore: shard {config.shard} is not in the archive, so it starts empty"]
 
     def _choose(self, index: int | None) -> tuple[int, bytes] | None:
-        """Select the requested restore point or, on later calls, the one at `index`. Blocks.
+        """Select a restore point, and return (its log index, its identifying hash). Blocks.
 
-        Return its index and id, or None if this shard is not in the archive. Raises AdminError.
+        The first call selects the point that the operator requested, or returns None if this shard is not in
+        the archive. Later calls select the point at `index`, so that all members can agree on one.
         """
         request = self._request
         shard = self._config.shard
@@ -118,10 +119,10 @@ class _FirstStart:
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
-    """Raise AdminError if the cluster in `info` was already replaced, unless `request` allows for that.
+    """Raise AdminError if the archive has a successor of the cluster in `info` that --supersede omits.
 
-    Such a request may be left over from an earlier restore. Running it again would discard every write made
-    since that restore.
+    A successor suggests that this restore already ran and its options were left in place. Running it again
+    would discard every write made since.
     """
     successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
     if unnamed := [each for each in successors if each not in request.superseded]:

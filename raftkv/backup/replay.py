@@ -35,9 +35,10 @@ _RANGES_MAX: Final = 64
 
 
 def build_state(restore_point: RestorePoint, path: Path, reporter: Reporter) -> None:
-    """Durably create a RocksDB state in the new directory `path`, with the restored data but no membership.
+    """Create a RocksDB database in the new directory `path`, with the data as of `restore_point`.
 
-    Raises ArchiveError or StorageFailure, in which case the directory must not be used.
+    The result is flushed to disk, and has no Raft membership. A failure raises ArchiveError or
+    StorageFailure, and the directory must not be used.
     """
     _fetch_snapshot(restore_point, path, reporter)
     store = KvStore(path, create=False, block_cache_bytes=_BUFFER_BYTES, write_buffer_bytes=_BUFFER_BYTES)

@@ -39,7 +39,8 @@ def restore_node(restore_point: RestorePoint, config: ServerConfig, reporter: Re
     """Create the data directory for an initial member of a new cluster from a restore point.
 
     Return a summary for the operator, line by line: what was restored, warnings, and the next steps.
-    Raises AdminError, DataDirRefused, StorageFailure, OSError. No node can start on an unfinished directory.
+    A failure raises AdminError, DataDirRefused, StorageFailure or OSError. A node refuses to start from a
+    partially restored directory.
     """
     if config.listed is None:
         raise AdminError(f"{config.member.address} is not in `members`; add it, or set announce_host")
@@ -104,9 +105,10 @@ def _notes_on(state_path: Path) -> list[str]:
 def restored_state(
     restore_point: RestorePoint, scratch: Path | None = None, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
-    """Restore into a temporary directory under `scratch` or TMPDIR, and yield the path of the closed state.
+    """Restore into a temporary RocksDB database, and yield its path. The database is deleted afterward.
 
-    If running as root, switch to that directory's owner. Raises ArchiveError, StorageFailure, OSError.
+    It is created under `scratch`, or TMPDIR by default. A process running as root first switches to that
+    directory's owner. A failed restore raises ArchiveError, StorageFailure or OSError.
     """
     scratch = scratch or Path(gettempdir())
     become_owner(scratch)
@@ -117,7 +119,7 @@ def restored_state(
 
 
 def read_slots(state_path: Path) -> StoredSlots:
-    """Read the slot table and owned slots of a closed state. None if unsharded. Raises StorageFailure."""
+    """Return (slot table, owned slots) from the closed database at `state_path`, or None if unsharded."""
     with closed_state(state_path, scratch=state_path.parent) as state:
         table = state.get(layout.SLOT_TABLE_ROW)
         owned = state.get(layout.OWNED_SLOTS_ROW)
@@ -125,11 +127,11 @@ def read_slots(state_path: Path) -> StoredSlots:
 
 
 def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> dict[int, SlotRanges]:
-    """Call `visit` for each shard that had data at the restore point. Return the slots that each one owns.
+    """Call `visit` for each shard that had data at the restore point. Return the slots by shard number.
 
-    `visit` must restore the shard, because only the restored slot tables show which shards existed then.
-    If two shards have a migrating slot, the newer owner wins, as in `raftkv shard repair`. Raises
-    NotRestorable if a slot is missing, and any exception from `visit`.
+    `visit` takes a shard number, restores that shard, and returns its slot table and owned slots. The other
+    shards are discovered from these tables. A slot that two shards claim goes to the more recent owner.
+    Raises NotRestorable if no shard has the data of some slot.
     """
     tables = []
     complete = {}
@@ -173,9 +175,10 @@ class Verification:
 
 
 def verify(selection: Selection, shard: int | None = None, reporter: Reporter = SILENT) -> Verification:
-    """Read all objects of the selected cluster, restore the selected point, and check its rows.
+    """Check every archived object of the selected cluster, then run a test restore and check its data.
 
-    With `shard`, only that shard is verified. Raises ArchiveError, StorageFailure, OSError.
+    With `shard`, only that shard is verified. Corruption is reported in the result. Raises ArchiveError,
+    StorageFailure or OSError if the verification cannot be run.
     """
     result = Verification()
 

@@ -22,7 +22,10 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 def choose_restore_point(
     archive: Archive, target: RestoreTarget, cluster: str = "", shard: int = 0
 ) -> RestorePoint:
-    """Return the restore point for a node of `shard` (0 if unsharded). Raises ArchiveError."""
+    """Resolve `target` to the restore point for a node of `shard`, which is 0 in an unsharded cluster.
+
+    `cluster` is the value of --cluster. Raises NotRestorable unless exactly one restore point matches.
+    """
     restore_point = Selection(archive, target, cluster).restore_point_of(shard or FIRST_SHARD)
     if not shard and len(numbers := restore_point.cluster.info.shards) > 1:
         raise NotRestorable(
@@ -33,13 +36,13 @@ def choose_restore_point(
 
 
 def is_new_shard(archive: Archive, shard: int) -> bool:
-    """True if the archive has backups, but no record of `shard`. Raises ArchiveError."""
+    """True if `shard` is above 1, and the archive has backups but no record of that shard."""
     known = {number for each in archive.clusters() for number in (each.info.shard, *each.info.shards)}
     return shard > FIRST_SHARD and bool(known) and shard not in known
 
 
 def at_of(restore_point: RestorePoint) -> str:
-    """Return an --at value that selects a restore point within its group. Raises ArchiveError.
+    """Return the value to pass to `raftkv restore --at` to select this restore point again.
 
     The value is the entry index, or the timestamp if the index is ambiguous.
     """
@@ -51,7 +54,10 @@ def at_of(restore_point: RestorePoint) -> str:
 
 
 def _time_of(restore_points: list[RestorePoint]) -> str:
-    """Return the --at time that selects these restore points, with a "last:" or "first:" prefix if needed."""
+    """Return the --at timestamp that selects all of these restore points, one per shard.
+
+    If that time occurs more than once in the log, it gets the prefix "last:" or "first:".
+    """
     time_ms = max(each.position.time_ms for each in restore_points)
     for occurrence in ("", "last", "first"):
         target = RestoreTarget(time_ms=time_ms, occurrence=occurrence)
@@ -65,10 +71,11 @@ class Selection:
     """A cluster-wide restore point, resolved per shard. An unsharded cluster counts as shard 1."""
 
     def __init__(self, archive: Archive, target: RestoreTarget, cluster: str = "") -> None:
-        """Select a cluster in the archive. Raises NotRestorable if the choice is ambiguous, or ArchiveError.
+        """Select the cluster to restore. Raises NotRestorable unless exactly one cluster matches.
 
-        `cluster` is empty, or an id prefix of any group in the cluster. If shards were replaced
-        individually, it is a comma-separated list with one group for each replaced shard.
+        `cluster` is a prefix of the cluster id of any shard, and may be empty if the archive has only one
+        cluster. If the archive has several Raft groups for the same shard, list the ids of the groups to use,
+        separated by commas.
         """
         self.url = archive.url
         self.target = target
@@ -119,7 +126,7 @@ class Selection:
         raise NotRestorable(f"{self.url} has no backup of shard {shard}")
 
     def fixed_at(self) -> str:
-        """Return an --at value that pins this selection even as the archive grows. Raises ArchiveError."""
+        """Return an --at value for the selected restore point, with "latest" resolved to an index or time."""
         if self.target.index is not None:
             return str(self.target.index)
         if self.target.time_ms is not None:

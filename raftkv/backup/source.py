@@ -78,11 +78,12 @@ async def fetch_states(client: ClusterClient, nodes: Iterable[Address], *cluster
 async def read_entries(
     client: ClusterClient, node: Address, cluster_id: str, first: int
 ) -> list[Entry] | None:
-    """Read applied entries starting at `first`, at least two if available. None if `first` was compacted.
+    """Read a batch of applied log entries from a node, starting at index `first`.
 
-    All entries come from the same process, so the first one identifies the timeline of the rest.
-    Raises NodeUnavailable.
+    Return None if that entry was compacted, and an empty list if it is not applied yet. The batch has at
+    least two entries if available. Raises NodeUnavailable if the request fails.
     """
+    # Both replies come from the same process, so the first entry identifies the timeline of the rest.
     head, rest = await client.pipeline(
         node,
         encode_request("RAFT", "BACKUP", "LOG", cluster_id, first, 0),
@@ -138,7 +139,11 @@ class Download:
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
     async def end(self, *outcome: str) -> None:
-        """Delete the node's snapshot. Unless `outcome` is COMPLETE or DISCARD, the node verifies its data."""
+        """Have the node delete the snapshot that it took for this download.
+
+        `outcome` is "COMPLETE" for a stored backup, or "DISCARD" for a temporary one. Omit it if the snapshot
+        was corrupt, which makes the node check its own data for corruption.
+        """
         with contextlib.suppress(NodeUnavailable):  # the node removes it after a timeout
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)
 

@@ -53,7 +53,7 @@ complete -c raftkv -f -a '(__raftkv)'
 
 
 def completions(root: Click, words: Sequence[str]) -> list[str]:
-    """Return the completions of the last word, which may be empty. `words` excludes the program name."""
+    """Return the shell completions for the last of `words`, the arguments typed after the program name."""
     *before, current = words
     is_help = before[:1] == ["help"]
     command = root

@@ -46,7 +46,7 @@ _COMMON_SETTINGS: Final = (
 
 
 class Command(TyperCommand):
-    """A command with a short help page. Its `epilog` replaces the usual exit codes."""
+    """A command with a compact help page, which ends with its `epilog` or else the standard exit codes."""
 
     def format_help(self, ctx: Click, formatter: Click) -> None:
         formatter.write(_page_of(self, ctx.command_path))
@@ -62,8 +62,8 @@ class Group(TyperGroup):
 class DefaultGroup(Group):
     """A command that also has subcommands, such as `raftkv backup URL` and `raftkv backup list URL`.
 
-    Its command `DEFAULT_COMMAND` supplies the group's own help and parameters, and is not listed. Its first
-    argument is rejected if it looks like a subcommand, so that a typo does not become a new directory.
+    Without a subcommand, the hidden command `DEFAULT_COMMAND` runs. It rejects a first argument that looks
+    like a subcommand, so that `raftkv backup lsit` does not back up to a new directory named "lsit".
     """
 
     def make_context(
@@ -164,7 +164,10 @@ def _connection_page(command: Click) -> str:
 
 
 def _settings_page(word: str) -> str:
-    """Describe the settings whose names contain `word`. "all" selects all, and "" the common ones."""
+    """Return the help page for the settings whose names contain `word`.
+
+    The word "all" lists every setting, and an empty word lists the most common ones.
+    """
     visible = [each for each in SETTINGS if not each.is_hidden]
     if not word:
         return _joined(

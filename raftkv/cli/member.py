@@ -247,7 +247,11 @@ def _run(
     work: Callable[[ClusterClient], Awaitable[_Outcome]],
     starting_nodes: Sequence[Address] = (),
 ) -> _Outcome:
-    """Run `work` against one Raft group. Print the shard number, if any, because member ids are per shard."""
+    """Run `work` with a client for one Raft group, and return its result.
+
+    In a sharded cluster, also print the shard number, because member ids are unique only within a shard.
+    `starting_nodes` are additional addresses to try, whose nodes may not be running yet.
+    """
 
     async def run(cluster: ClusterClient) -> _Outcome:
         outcome = await work(cluster)

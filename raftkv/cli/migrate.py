@@ -91,9 +91,10 @@ def _opened_source(
     cluster: str,
     key_file: Path | None,
 ) -> Iterator[tuple[Path | Source, str]]:
-    """Resolve the SOURCE argument to an RDB file or a server, and yield it with its `ImportOptions.name`.
+    """Resolve the SOURCE argument `text`, and yield (RDB file or server, name of the import).
 
-    An archive is exported to a temporary file. This is slow, so the cluster credentials are checked first.
+    A backup archive is exported to a temporary RDB file in `directory`, and the name identifies the archive
+    and its restore point. For other sources, the name is empty.
     """
     from raftkv.backup.archive.archive import is_archive
     from raftkv.migrate.source import source_of
@@ -112,7 +113,7 @@ def _opened_source(
     pattern = _pattern_of(globs) if globs else None
     selection = selection_of(text, at, cluster, key_file)
     if options is not None:
-        _run(options, lambda target, _: target.limits())
+        _run(options, lambda target, _: target.limits())  # check the credentials before the slow export
     name = f"{text} --at {selection.fixed_at()}"
     name += "".join(f" --match {shlex.quote(glob)}" for glob in globs or ())
     with contextlib.ExitStack() as stack:

@@ -144,7 +144,10 @@ class ClusterOptions:
 
     @functools.cached_property
     def _named(self) -> tuple[list[Address], Url]:
-        """The addresses from --node or the environment, and the URL with their shared credentials."""
+        """The pair (addresses, URL), parsed from --node or the environment.
+
+        The URL holds the credentials and TLS options for all addresses. Both are empty if no URL was given.
+        """
         if self.host == "":
             raise ConfigError("must not be empty", source="--host")
         if self.nodes and (self.host or self.port):
@@ -185,10 +188,10 @@ class ClusterOptions:
         needs_one_group: bool = False,
         starting_nodes: Sequence[Address] = (),
     ) -> _Result:
-        """Run `work` with a cluster client, and display its progress. Raises AdminError.
+        """Run `work` with a cluster client while displaying its progress, and return its result.
 
-        For `needs_one_group`, see `ClusterClient.select_node`. If `starting_nodes` are given, the client
-        also tries those addresses, and waits even if no node is running yet.
+        With `needs_one_group`, raise AdminError if the given nodes belong to different Raft groups. If
+        `starting_nodes` are given, the client also tries those, and waits even if no node is running yet.
         """
         from raftkv.admin.cluster import ClusterClient
 
@@ -211,7 +214,7 @@ class ClusterOptions:
     def with_login(self, run: Callable[[Login], _Result]) -> _Result:
         """Return `run(login)`. If a password is required but was not given, prompt for it and retry.
 
-        Raises ConfigError, PasswordRefused.
+        Raises ConfigError for invalid connection options, and PasswordRefused if authentication fails.
         """
         _, url = self._named
         user = self.user or url.user or os.environ.get(USER_VARIABLE, "default")

@@ -34,9 +34,9 @@ _NETWORK_WORDS = frozenset(("port", "bind", "members", "tls"))
 
 
 def with_settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each setting to `command`, which receives the raw strings, or None, as `**texts`.
+    """Decorate a CLI command so that it has one option for each server setting.
 
-    `config_from` parses them in the same way as environment variables.
+    The command receives them as keyword arguments: an unparsed string, or None if the option was not given.
     """
     signature = inspect.signature(command, eval_str=True)
     own = [each for each in signature.parameters.values() if each.kind is not Parameter.VAR_KEYWORD]
@@ -78,8 +78,8 @@ def warn_of_foreign_variables() -> None:
 def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
     """Load the configuration from the file, the environment and the options. Raises ConfigError.
 
-    Without a file or any network setting, the node also listens on 127.0.0.1:6379, so that a bare `redis-cli`
-    works. A node whose network is configured never gets a plaintext port that its operator did not expect.
+    If there is no file and no network setting, also enable 127.0.0.1:6379, so that `redis-cli` works without
+    arguments. Otherwise that port is opt-in, to avoid opening an unexpected plaintext port.
     """
     flags = {key: text for key, text in texts.items() if text is not None}
     environ = settings_environment()

@@ -6,10 +6,10 @@ import signal
 
 
 def interrupt_on_sigterm() -> None:
-    """Treat SIGTERM like Ctrl-C from now on, and also SIGHUP unless `nohup` has disabled it.
+    """Make SIGTERM and SIGHUP act like Ctrl-C. SIGHUP is left alone if it is ignored, as under `nohup`.
 
-    Within `asyncio.run`, that cancels the main task. Raising KeyboardInterrupt directly would break whichever
-    task is running, and print its traceback.
+    The handler sends SIGINT, so that `asyncio.run` cancels its main task cleanly. Raising KeyboardInterrupt
+    directly would break whichever task is running, and print its traceback.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell disables it for background jobs
     signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))

@@ -113,7 +113,7 @@ def table_of(status: GroupStatus, *, notes: Mapping[int, str]) -> Table:
 
 
 def address_lines(status: GroupStatus) -> list[str]:
-    """Return one line per kind of client address, omitting the cluster ports shown in the node table."""
+    """Return one line per type of client endpoint, such as standalone or Sentinel, with its addresses."""
     width = max((len(ADDRESS_KINDS[kind]) for kind in status.addresses), default=0)
     lines: list[str] = []
     for kind, addresses in status.addresses.items():

@@ -106,7 +106,11 @@ class StreamParser:
     """Incrementally parses a Redis replication stream into commands and their resume positions."""
 
     def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
-        """Resume parsing after `last`. `is_alone` is False if the source is a Redis Cluster master."""
+        """Prepare to parse the replication stream from the position after `last`, the last imported step.
+
+        `is_alone` is True for a standalone source, and False for one master of a Redis Cluster. FUNCTION
+        commands are skipped unless `has_functions` is set.
+        """
         self._parser = hiredis.Reader()
         self._offset = last.offset
         self._db = last.db
@@ -121,7 +125,11 @@ class StreamParser:
         self._held_bytes = 0
 
     def feed(self, data: bytes) -> list[Step]:
-        """Parse more of the stream, and return the complete commands. Raises AdminError, MustStartOver."""
+        """Parse more of the replication stream, and return the commands that are now complete.
+
+        Raises AdminError for an invalid or unsupported command, and MustStartOver if a Redis Cluster master
+        flushed or swapped a database.
+        """
         self._parser.feed(data)
         steps: list[Step] = []
         try:

@@ -59,7 +59,7 @@ class ComparisonResult:
 
 
 async def compare_data(source: Source, cluster: ClusterClient) -> ComparisonResult:
-    """Compare `source` with all shards of a cluster. Progress goes to its reporter. Raises AdminError."""
+    """Compare all data in `source` with a raftkv cluster. Raises AdminError if the comparison cannot run."""
     comparison = _Comparison(cluster)
     await comparison.run(source)
     return comparison.result
@@ -238,7 +238,10 @@ class _Comparison:
             self._report(f"{where}library {quoted(name)} {only_in(TARGET)}")
 
     async def _select(self, db: int, target: _Server, counts: dict[_Server, int]) -> bool:
-        """Select `db` on all servers. If one has no such database, report a difference and return False."""
+        """Run SELECT `db` on each server in `counts`, which maps it to its key count in that database.
+
+        Return True on success. If a server does not have the database, report a difference and return False.
+        """
         for server in counts:
             (reply,) = await server.ask([(b"SELECT", db)])
             if type(reply) is not hiredis.ReplyError:
@@ -276,7 +279,11 @@ class _Comparison:
     async def _compare_keys(
         self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
     ) -> None:
-        """Compare the `keys` that exist in raftkv or, with `are_gone_in_target`, the ones that do not."""
+        """Compare a subset of `keys` between the source `master` and raftkv, and report any differences.
+
+        With `are_gone_in_target`, the subset is the keys that are missing or expired in raftkv. Otherwise it
+        is the keys that exist there.
+        """
         state = master.state
         target_times = zip(keys, await target.expiries(keys), strict=True)
         chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
@@ -331,7 +338,11 @@ def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Ow
 
 
 async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
-    """Send each server its pipeline concurrently. In the replies, per-key errors become KeyChanged."""
+    """Send each server its pipeline concurrently, and return one list of replies per server.
+
+    An error that concerns a single key, such as WRONGTYPE, is replaced by the class KeyChanged as a marker.
+    Any other error reply raises AdminError.
+    """
     found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
     for server, requests, replies in zip(servers, pipelines, found, strict=True):
         for pos, reply in enumerate(replies):
@@ -343,7 +354,7 @@ async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -
 
 
 def _within_memory(checks: list[KeyCheck]) -> Iterator[list[KeyCheck]]:
-    """Split checks into batches that read about `_BATCH_BYTES` at a time."""
+    """Split key checks into batches, each of which loads about `_BATCH_BYTES` of values into memory."""
     batch: list[KeyCheck] = []
     size_bytes = 0
     for check in checks:

@@ -53,7 +53,7 @@ _LENGTH_COMMANDS: Final = {
 
 
 class KeyChanged(Exception):
-    """Thrown into a check if its key has the wrong type for the request, or has just expired."""
+    """The key being compared has an unexpected type, or disappeared during the comparison."""
 
 
 @dataclass(slots=True)
@@ -220,9 +220,11 @@ class KeyCheck:
         content_of: Callable[[list[bytes]], Any],
         compare_page: Callable[[int, Any, bool], Check],
     ) -> Check:
-        """Compare an unordered collection: scan it on each server, and look its elements up on the other.
+        """Compare a set or hash by scanning it on each server. Return the first difference, or "".
 
-        `compare_page` receives the side, a page, and whether that page is the entire value on both servers.
+        `command` is SSCAN or HSCAN, and `content_of` parses the elements of one reply. `compare_page` checks
+        them against the other server. It receives the scanned side (SOURCE or TARGET), the elements, and
+        whether both servers are already known to have them.
         """
         replies = yield from _ask_both(command, self.key, 0, b"COUNT", self._page_count)
         (source_cursor, source_items), (target_cursor, target_items) = replies
@@ -354,7 +356,7 @@ def _by_name(reply: list[list[Any]]) -> dict[bytes, dict[bytes, Any]]:
 
 
 def _order_of(item: list[Any] | None) -> tuple[int, ...]:
-    """Return an item's stream id as a sort key. None sorts after all ids."""
+    """Return the stream id of an XRANGE or XPENDING item as a sort key. None sorts after all ids."""
     return (1 << 64,) if item is None else tuple(map(int, item[0].split(b"-")))
 
 

@@ -76,9 +76,10 @@ class JsonRewriter:
         self.copied_offset = copied_offset
 
     async def rewrite(self, batch: list[Step]) -> list[Step] | None:
-        """Return `batch` with document copies in place of its JSON commands. None if it must be split first.
+        """Return `batch` with its JSON commands replaced by writes of the source's current documents.
 
-        Raises AdminError, MustStartOver.
+        Return None if the documents are too large for one batch, so that the caller splits it. Raises
+        AdminError if a document cannot be copied, and MustStartOver if a SWAPDB invalidates the copies.
         """
         steps: list[Step] = []
         stale: set[_Key] = set()
@@ -162,7 +163,11 @@ class JsonRewriter:
     def _copies(
         self, last: Step, payloads: dict[_Key, bytes | None], expiries: dict[_Key, int]
     ) -> list[Step]:
-        """Return commands that store the documents and expiries, at position `last`. Raises AdminError."""
+        """Return the steps that write the source's JSON documents and expiry times to the cluster.
+
+        `payloads` and `expiries` hold the source's DUMP and PEXPIRETIME replies. All steps get the stream
+        position of `last`. Raises AdminError if raftkv cannot store a document.
+        """
         steps: list[Step] = []
         for (db, key), expires_ms in expiries.items():
             command = [b"DEL", key]
@@ -182,7 +187,7 @@ class JsonRewriter:
 
 
 def _without_xx(name: bytes, command: Command) -> Command:
-    """Remove XX from a SET or MSETEX. A master replicates the command only if the condition held."""
+    """Return a replicated SET or MSETEX without its XX option, which the source has already checked."""
     first = 3 if name == b"set" else 2 + 2 * int(command[1])
     options = command[first:]
     if any(word.lower().startswith(b"if") for word in options):  # IFEQ excludes XX, but may compare with "xx"

@@ -44,7 +44,10 @@ def export_cluster(
 def export_backup(
     selection: Selection, target: Path, loader: Loader, reporter: Reporter = SILENT
 ) -> ExportProgress:
-    """Export a restore point to the new RDB file `target`. Returns and raises as `export_cluster` does."""
+    """Export a restore point to the new RDB file `target`, and return the totals.
+
+    `loader` is the kind of server that will load the file. A failure raises AdminError or StorageFailure.
+    """
     with _creating(target) as path:
         return _convert(selection, path, loader, None, reporter)
 
@@ -72,7 +75,10 @@ def temporary_export(
 def _convert(
     selection: Selection, path: Path, loader: Loader, pattern: re.Pattern[bytes] | None, reporter: Reporter
 ) -> ExportProgress:
-    """Restore all shards next to `path`, and write their keys to that file."""
+    """Write the selected backup's keys to the RDB file `path`, and return the totals.
+
+    Each shard is first restored into a temporary directory next to the file. `pattern` filters the keys.
+    """
     state_paths = {}
     with contextlib.ExitStack() as stack, open(path, "xb") as file:
 

@@ -79,7 +79,7 @@ _UNFINISHED: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
-    """The options of `copy`, `check` and `merge`."""
+    """The options of `raftkv import`, including `import check` and `import --merge`."""
 
     #: Scratch directory for snapshots and replication streams.
     directory: Path
@@ -119,14 +119,20 @@ async def _next_of(items: Iterator[_Item]) -> _Item | None:
 
 
 def _part_of(master: Source) -> str:
-    """Return the name under which a master's progress is stored. It is slot-based, to survive failovers."""
+    """Return the name under which the import progress of a source master is stored.
+
+    The name is derived from the master's slots rather than its address, so it is stable across failovers.
+    """
     if not master.slots:
         return _WHOLE
     return f"slots-{master.slots[0].start}-{crc32(repr(master.slots).encode()):08x}"
 
 
 async def _settled_masters(source: Source) -> dict[str, Source]:
-    """Return the source's masters, keyed by part name. Raises AdminError during a slot migration."""
+    """Return the source's masters, keyed by the name under which each one's import progress is stored.
+
+    Raises AdminError if the source is migrating slots.
+    """
     masters = await masters_of(source)
     for master in masters:
         if master.slots:
@@ -137,7 +143,10 @@ async def _settled_masters(source: Source) -> dict[str, Source]:
 
 
 async def _current_master(masters: dict[str, Source], part: str) -> Source:
-    """Look up the current master for `part`, and update `masters`. Raises AdminError, MustStartOver."""
+    """Return the master that now owns the slots of `masters[part]`, and update that entry.
+
+    The master changes after a failover in the source. Raises MustStartOver if the slots were redistributed.
+    """
     if part == _WHOLE:
         return masters[part]
     for known in list(masters.values()):
@@ -392,7 +401,11 @@ class _PartImporter:
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
     async def _apply(self, batch: list[Step], origin: RdbReader | JsonRewriter) -> None:
-        """Apply a batch of imported commands to the cluster, bisecting the batch if it is rejected."""
+        """Apply a batch of imported commands to the cluster.
+
+        A batch that is too large or is rejected is retried in halves. Raises AdminError if a single command
+        is rejected.
+        """
         last = batch[-1]
         is_stream = isinstance(origin, JsonRewriter)
         steps = await origin.rewrite(batch) if isinstance(origin, JsonRewriter) else batch
@@ -428,7 +441,11 @@ class _PartImporter:
     async def _apply_shares(
         self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
     ) -> None:
-        """Apply each shard's commands concurrently up to position `after`, skipping any already applied."""
+        """Send each shard its commands from `shares` concurrently, advancing its import position to `after`.
+
+        Commands that a shard has already applied are skipped. `is_stream` is True if the commands come from
+        the replication stream rather than the snapshot.
+        """
 
         async def apply(number: int, steps: list[Step]) -> None:
             if (before := self._positions[number]) is not None:
@@ -579,7 +596,7 @@ async def _watch(
 ) -> None:
     """Report replication lag periodically, and raise ImportEnded when another command ends the import.
 
-    The part importers detect this only when they send a batch, which never happens with an idle source.
+    Without this polling, an import from an idle source would never notice, because it sends no requests.
     """
     lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
     last_sample_s = time.monotonic()
@@ -716,7 +733,8 @@ async def check(
 ) -> tuple[int, int]:
     """Do a dry run, calling `on_finding` for each key or user that cannot be imported exactly.
 
-    Return the total and unsupported key counts. Raises AdminError, CorruptFile, OSError.
+    Return (number of keys read, number of keys and function libraries that cannot be imported). Raises
+    AdminError, CorruptFile or OSError if the source cannot be read.
     """
     keys_count = 0
     blockers_count = 0

@@ -95,7 +95,11 @@ return outcomes
 
 @dataclass(slots=True)
 class _Chunk:
-    """One atomic step of restoring `key`: run `commands` on the key `name`, and rename it to `next_name`."""
+    """A group of commands that atomically restores all or part of the value of `key`.
+
+    The commands run on the key `name`, usually a temporary key, which is then renamed to `next_name`. In a
+    value's last chunk, `next_name` is `key`.
+    """
 
     db: int
     key: bytes
@@ -115,7 +119,11 @@ class _Chunk:
 
 
 def _chunks_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Chunk]:
-    """Yield the chunks that rebuild a key under a temporary name. An unsupported key gets no final chunk."""
+    """Split an RDB record into chunks of commands that build its value in a temporary key.
+
+    The last chunk puts the value at `key`. It is omitted if the value turns out to be unsupported, which
+    leaves `key` unchanged.
+    """
     prefix = b"%b{%b}:%b:" % (TEMPORARY_PREFIX, tag_of(slot_of(key)), secrets.token_hex(8).encode())
     chunk = _Chunk(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
     chunks_count = 0
@@ -211,7 +219,7 @@ class _Merger:
                 await client.on_leader(*command)
 
     async def _restore_key(self, reader: RdbReader, record: Record, key: bytes) -> None:
-        """Add a small key to the batch, or restore a large key immediately. Consumes the whole record."""
+        """Restore one RDB record: queue a small value for the next batch, or send a large one in chunks."""
         for attempt in range(_BUILD_ATTEMPTS_MAX):
             if attempt:
                 self._reporter.message(f"rebuilding {quoted(key)}, because its temporary key was lost")
@@ -239,7 +247,11 @@ class _Merger:
         self._batch_bytes = 0
 
     async def _send(self, chunks: list[_Chunk], reader: RdbReader) -> list[bytes]:
-        """Apply each chunk on the shard that serves its key. Return the outcomes, in any order."""
+        """Apply each chunk on the shard that serves its key, and return the outcomes in any order.
+
+        An outcome is "done", "expired", "kept" (the key already exists) or "lost" (the temporary key with the
+        earlier chunks is gone).
+        """
         detail = f"{self.outcomes[b'done']:,} keys"
         self._reporter.progress("restoring", reader.offset, reader.size_bytes, unit=BYTES, detail=detail)
         outcomes = []
@@ -272,7 +284,10 @@ class _Merger:
         raise AdminError(f"no shard serves key {quoted(chunks[0].key)}; see `raftkv shard list`")
 
     async def _try_on_shard(self, number: int, chunks: list[_Chunk]) -> list[bytes | Exception] | None:
-        """Run the merge script at most once on a shard. Return its reply, or None if it must be retried."""
+        """Make one attempt to apply `chunks` on shard `number`, and return the outcome or error of each.
+
+        The list ends at the first error. Return None if the shard has no leader or the reply was lost.
+        """
         client = self._target.clients[number]
         try:
             await asyncio.wait_for(client.members(), _LEADER_SECONDS)

@@ -77,8 +77,8 @@ class Unroutable(Exception):
 class Router:
     """Routes imported commands to the shards that own their keys.
 
-    Transactions are split across shards too. Each command depends only on earlier commands for the same slot,
-    whose order is preserved, so the final state is correct and the split is visible only to readers.
+    A source transaction may be split across shards, so readers can see it partially applied. The final state
+    is still correct, because the commands for each slot stay in order.
     """
 
     def __init__(self, slots: dict[int, SlotRanges]) -> None:
@@ -88,7 +88,11 @@ class Router:
         self._owners = slot_owners(slots)
 
     def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
-        """Split a batch by shard. The parts of a split command share its position. Raises Unroutable."""
+        """Group a batch's commands by the number of the shard that must run them.
+
+        Commands such as MSET are split by key, and each part keeps the original's resume position. Raises
+        Unroutable if a command spans slots or databases and cannot be split.
+        """
         if self._numbers == [NO_SHARD]:
             return {NO_SHARD: batch}
         shares: dict[int, list[Step]] = {number: [] for number in self._numbers}

@@ -54,7 +54,7 @@ def source_of(url: str, environ: Mapping[str, str]) -> Source:
 
 
 class SourceClient(NodeClient):
-    """A connection to a source. Replies contain `bytes`. `detach` returns the socket, for PSYNC."""
+    """A connection to the Redis or Valkey server being imported or compared. Reply strings are `bytes`."""
 
     tls_hint = "use rediss://"
 
@@ -63,7 +63,11 @@ class SourceClient(NodeClient):
         self.source = source
 
     async def ask(self, *requests: bytes, seconds_max: float = REPLY_SECONDS_MAX) -> list[Any]:
-        """Send a pipeline. PasswordRefused becomes AdminError, to avoid a prompt for raftkv's password."""
+        """Send encoded requests as a pipeline, and return the replies.
+
+        An authentication failure raises a plain AdminError, because PasswordRefused would make the CLI prompt
+        for the raftkv cluster's password rather than the source's.
+        """
         try:
             return await super().ask(*requests, seconds_max=seconds_max)
         except PasswordRefused as refusal:

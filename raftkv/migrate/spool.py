@@ -108,7 +108,7 @@ class Spool:
         return bool(self.replication_id) and (offset == self.end or bool(self.read(offset)))
 
     def read(self, offset: int) -> bytes:
-        """Return about one batch of the replication stream, starting at `offset`."""
+        """Return up to about `BATCH_BYTES` of the replication stream from `offset`. Empty if not stored."""
         data = bytearray()
         for end, chunk in self._database.execute(
             "SELECT * FROM stream WHERE end > ? ORDER BY end", (offset,)
@@ -120,7 +120,8 @@ class Spool:
         return bytes(data)
 
     def drop_before(self, offset: int) -> None:
-        """Delete the stream before `offset`. The last chunk is kept because it records the end offset."""
+        """Delete the stored chunks of the replication stream that end before `offset`."""
+        # The last chunk is always kept, because it records the end offset.
         with self._database as database:
             database.execute("DELETE FROM stream WHERE end < ?", (offset,))
 
@@ -137,7 +138,7 @@ class Spool:
 
 
 class Receiver:
-    """Acts as a replica of one master, and fills its spool."""
+    """Acts as a replica of a Redis master, and buffers its snapshot and replication stream on disk."""
 
     def __init__(
         self,
@@ -149,7 +150,8 @@ class Receiver:
     ) -> None:
         """Prepare to replicate from `master`. After a disconnect, `find_master` returns the current master.
 
-        The cluster may hold JSON documents as recent as `copied_offset`, even if the spool was lost.
+        `copied_offset` is the replication offset at which JSON documents were last copied directly from the
+        source, or 0. If the source fails over before the spool reaches it, the import must start over.
         """
         self._copied_offset = copied_offset
         self._spool = spool
@@ -162,7 +164,8 @@ class Receiver:
     async def run(self, *, follows: bool) -> None:
         """Receive a snapshot if none was received yet. With `follows`, keep replicating until canceled.
 
-        Raises AdminError, MustStartOver.
+        Reconnects on connection errors. Raises AdminError if the master rejects PSYNC, and MustStartOver if
+        the stream cannot be resumed.
         """
         while follows or not self._spool.replication_id:
             try:
@@ -263,8 +266,8 @@ class Receiver:
 class KeyReader:
     """Reads keys directly from the master that a `Receiver` is replicating from.
 
-    Replies are held back until the spool contains every write that they reflect. If a failover then loses
-    such a write, the new master rejects the partial resync, so the loss cannot go unnoticed.
+    A reply is returned only once the replication stream has been received up to the offset of the read. If a
+    failover then loses a write that the reply reflects, the partial resync fails, which reveals the loss.
     """
 
     def __init__(self, spool: Spool, master: Source, find_master: Callable[[], Awaitable[Source]]) -> None:
@@ -278,9 +281,10 @@ class KeyReader:
         self._client.close()
 
     async def ask(self, requests: list[list[bytes]]) -> tuple[list[Any], int]:
-        """Send a pipeline. Return its replies and the replication offset after them.
+        """Send a pipeline to the source master. Return (replies, its replication offset after the pipeline).
 
-        Retries on connection errors. Raises AdminError, MustStartOver.
+        Retries on connection errors. Raises MustStartOver if the source's slots were redistributed, and
+        AdminError on other failures.
         """
         while True:
             try:

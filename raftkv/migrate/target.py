@@ -74,7 +74,7 @@ class RunningImport:
 
     @property
     def parts(self) -> set[str]:
-        """The names of the parts (source masters or file) from which any shard has applied a batch."""
+        """The names of the inputs (each source master, or the RDB file) from which data has been imported."""
         return set().union(*self.positions.values())
 
     def positions_of(self, part: str) -> dict[int, ImportPosition | None]:
@@ -82,7 +82,7 @@ class RunningImport:
 
 
 def _first_id(import_id: bytes) -> bytes:
-    """Return the original import id, without the suffix that a reset adds."""
+    """Return `import_id` without the suffix that is added when an import starts over."""
     return import_id.partition(b"-")[0]
 
 
@@ -103,7 +103,7 @@ class ImportEnded(AdminError):
 
 
 class PositionMoved(Exception):
-    """Another importer advanced the import position, possibly just before it was killed."""
+    """A shard rejected a batch, because another importer process has advanced its import position."""
 
 
 class TargetCluster:
@@ -149,7 +149,11 @@ class TargetCluster:
         return True
 
     async def _call(self, number: int, *words: Word) -> Any:
-        """Send RAFT IMPORT to a shard. Raises ImportEnded, PositionMoved, Refused."""
+        """Send RAFT IMPORT `words` to shard `number`, and return the reply.
+
+        Raises ImportEnded if the import is no longer active, PositionMoved if another importer has advanced
+        it, and AdminError for other error replies.
+        """
         try:
             return await self.clients[number].on_any("RAFT", "IMPORT", *words)
         except Refused as refusal:
@@ -174,7 +178,11 @@ class TargetCluster:
         after: ImportPosition,
         arguments: list[bytes | int],
     ) -> None:
-        """Apply a batch on a shard and advance the position of `part`. Raises PositionMoved, Refused."""
+        """Apply a batch on shard `number`, and atomically advance its import position to `after`.
+
+        `part` names the source master or file that the position refers to. Raises PositionMoved if another
+        importer has moved the position from `before`, and Refused if the shard rejects the batch.
+        """
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
         await self._call(number, "APPLY", import_id, part, *positions, *arguments)
 
@@ -198,7 +206,10 @@ class TargetCluster:
         return Router(slots)
 
     async def _import_states(self) -> dict[int, Any]:
-        """Return each shard's reply to RAFT IMPORT STATE. Raises ForeignImport."""
+        """Return each shard's reply to RAFT IMPORT STATE, by shard number.
+
+        Raises ForeignImport if a shard is running an import that the first shard is not.
+        """
         suspects: set[tuple[int, bytes]] = set()
         while True:
             # Query the first shard last, so that a concurrent reset cannot make a newer id look stale.
@@ -213,7 +224,10 @@ class TargetCluster:
             suspects = foreign  # the import may have finished between the requests
 
     async def running_import(self) -> RunningImport | None:
-        """Return the import in progress according to the first shard, or None. Raises ForeignImport."""
+        """Return the import in progress on the first shard, with the positions of all shards, or None.
+
+        Raises ForeignImport if another shard is running a different import.
+        """
         replies = await self._import_states()
         if (first := replies[min(replies)]) is None:
             return None
@@ -234,7 +248,10 @@ class TargetCluster:
         return RunningImport(import_id, name, bool(follows), positions, stale_ids, is_ending)
 
     async def begin(self, running: RunningImport) -> RunningImport:
-        """Start the import on the shards that do not have its id yet, and return its updated state."""
+        """Start the import on the shards that are not running it yet, and return its updated state.
+
+        Shards that were added after the first batch was imported are skipped.
+        """
         positions = dict(running.positions)
         for number in self.clients:
             if number in running.stale_ids:

@@ -61,6 +61,9 @@ def _names_unknown_command(rule: bytes, table: CommandTable) -> bool:
 
 
 def _without(word: bytes, rules: list[bytes]) -> bytes:
-    """Remove the ACL rule from `word` if it is one of `rules`, preserving any selector parentheses."""
+    """Return the ACL LIST token `word`, with its rule removed if that rule is in `rules`.
+
+    Selector parentheses are kept: removing "+foo" from "(+foo" leaves "(".
+    """
     rule = word.strip(b"()")
     return word.replace(rule, b"") if rule in rules else word

@@ -41,7 +41,10 @@ class InitPreview:
 
 
 async def preview(cluster: ClusterClient) -> InitPreview:
-    """Query all nodes for the impact of sharding. Raises AdminError if the cluster cannot become shard 1."""
+    """Collect the key counts and client connections that `raftkv shard init` would affect.
+
+    Raises AdminError if the cluster cannot be converted into shard 1.
+    """
     leader = client_of(cluster)
     state = await _fetch_init_state(leader)
     if state.shard > FIRST_SHARD:
@@ -72,7 +75,7 @@ async def _fetch_init_state(leader: ClusterClient) -> InitState:
 
 
 def explanation_of(found: InitPreview) -> str:
-    """Return what will change for the cluster's clients, as paragraphs for a terminal."""
+    """Return the text that explains to the operator how `raftkv shard init` will affect clients."""
     keys_by_db = found.state.keys_by_db
     others_count = sum(count for db, count in keys_by_db.items() if db)
     changes = [

@@ -40,7 +40,7 @@ def client_of(
 
 
 async def fetch_leader_view(leader: ClusterClient) -> ClusterView:
-    """Return a leader's view of all shards, which is authoritative only for its own. Raises AdminError."""
+    """Fetch the state of all shards from one shard's leader. The state of the other shards may be stale."""
     while True:
         state = json.decode(await leader.on_leader("RAFT", "SHARDS"), type=ClusterView)
         if state.is_leader:
@@ -68,7 +68,10 @@ def find_shard(state: ClusterView, number: int) -> ShardState:
 
 
 def plan(state: ClusterView, slots: SlotRanges, target: int) -> list[tuple[ShardState, SlotRanges]]:
-    """Split the migration of `slots` to shard `target` into (source, slots) batches. Raises AdminError."""
+    """Split the migration of `slots` to shard `target` into batches of (source shard, slots to move).
+
+    Raises AdminError if the target shard does not exist.
+    """
     find_shard(state, target)
     batches = []
     for source in state.shards:
@@ -114,7 +117,11 @@ async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignore
 
 
 async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]) -> AsyncIterator[str]:
-    """Migrate the slots in `batch` that the source shard still owns, and yield progress messages."""
+    """Migrate the slots in `batch` that the source shard still owns, and yield progress messages.
+
+    `leader` is a client for the source shard. `words` are the first arguments of RAFT SHARD MOVE: the target
+    shard's number and any flags.
+    """
     epoch: int | None = None
     while True:
         state = await fetch_leader_view(leader)

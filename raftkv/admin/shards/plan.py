@@ -23,14 +23,17 @@ class PlannedMove:
 
 
 def plan_rebalance(owned: Mapping[int, SlotRanges], weights: Mapping[int, float]) -> list[PlannedMove]:
-    """Plan the fewest slot moves that give each shard its weighted share. Requires a positive weight."""
+    """Plan the fewest slot moves that make each shard's slot count proportional to its weight.
+
+    Both mappings are keyed by shard number. At least one weight must be positive.
+    """
     return _moves_to(owned, _filled(dict.fromkeys(owned, 0), owned, weights))
 
 
 def plan_drain(
     owned: Mapping[int, SlotRanges], weights: Mapping[int, float], number: int
 ) -> list[PlannedMove]:
-    """Plan the moves that empty shard `number`, favoring shards with the fewest slots for their weight."""
+    """Plan the moves that empty shard `number`. Slots go to the shards with the fewest slots per weight."""
     counts = {each: count_slots(slots) for each, slots in owned.items()}
     return _moves_to(owned, _filled({**counts, number: 0}, owned, {**weights, number: 0}))
 
@@ -38,7 +41,11 @@ def plan_drain(
 def _filled(
     counts: dict[int, int], owned: Mapping[int, SlotRanges], weights: Mapping[int, float]
 ) -> dict[int, int]:
-    """Add the unassigned slots to the per-shard `counts`, by weight. Ties are broken to minimize moves."""
+    """Increase the per-shard slot `counts` in place until they add up to 16384, and return them.
+
+    Each additional slot goes to the shard with the fewest slots relative to its weight. Ties favor a shard
+    whose count is still below what it has in `owned`, which minimizes migrations.
+    """
     present = {number: count_slots(slots) for number, slots in owned.items()}
 
     def rank(number: int) -> tuple[float, bool, int]:
@@ -82,7 +89,10 @@ def _touch(slots: SlotRanges, others: SlotRanges) -> bool:
 
 
 def _take(slots: SlotRanges, count: int, neighbors: SlotRanges) -> SlotRanges:
-    """Choose `count` of `slots`, preferring ranges adjacent to `neighbors`, and then the shortest ranges."""
+    """Return `count` slots out of `slots`, to be moved to the shard that owns the ranges `neighbors`.
+
+    To limit fragmentation, ranges adjacent to `neighbors` are taken first, and then the shortest ranges.
+    """
     ends = {end for _, end in neighbors}
     taken = []
     for first, end in sorted(slots, key=lambda each: (not _touch((each,), neighbors), each[1] - each[0])):

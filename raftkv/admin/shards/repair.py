@@ -203,9 +203,10 @@ class Repair:
         return list(done.values())
 
     async def _send(self, number: int, step: bytes) -> bool:
-        """Send a repair step to shard `number` once. Return False if it is stale or its outcome is unknown.
+        """Send a JSON-encoded repair step to shard `number`. Return True if the shard confirmed it.
 
-        Reconnects afterward, because a shard whose users were replaced may require different credentials.
+        False means that the step was stale or its outcome is unknown. Reconnects afterward, because the step
+        may have replaced the shard's ACL users.
         """
         leader = self._leaders[number]
         members = await leader.members()
@@ -221,11 +222,10 @@ def _is_rejection(failure: AdminError) -> bool:
 
 
 def _next_to_survey(surveys: list[Survey]) -> ListedShard | None:
-    """Return the next shard to query, with its addresses. None if no other shard is safe to contact.
+    """Return a shard that the surveyed shards list but that is not surveyed yet, or None.
 
-    A shard restored to new addresses may belong to a cloned cluster. Its shard list then points to the
-    original cluster, which must not be touched. A restored list is therefore trusted only if it has a current
-    address of its own shard.
+    A restored shard's list is ignored if all of that shard's own addresses have changed. The shard may be
+    part of a clone, whose list still points to the original cluster, which the repair must not modify.
     """
     trusted = []
     for each in surveys:

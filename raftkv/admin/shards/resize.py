@@ -49,9 +49,10 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
 
 
 async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
-    """Plan the slot moves that balance all shards or, if given, empty shard `drained`. Raises AdminError.
+    """Plan the slot moves that balance all shards or, if `drained` is not 0, that empty that shard.
 
-    `given` maps shard numbers to weights. The default weight is 1.
+    `given` maps shard numbers to weights, which default to 1. Raises AdminError if an affected shard is
+    unknown or down, or if no shard can receive slots.
     """
     state = await _settled_state(cluster)
     for number in given:
@@ -84,7 +85,10 @@ async def run_moves(cluster: ClusterClient, planned: list[PlannedMove], *, ignor
 async def plan_removal(
     cluster: ClusterClient, number: int, weights: Mapping[int, float]
 ) -> list[PlannedMove] | None:
-    """Plan the moves that empty shard `number` for removal. None if already removed. Raises AdminError."""
+    """Plan the slot moves that empty shard `number`. Return None if the shard was already removed.
+
+    Raises AdminError if the shard cannot be removed, for example because it is shard 1.
+    """
     if number == FIRST_SHARD:
         raise AdminError(
             "cannot remove shard 1, because it stores the shard list, users and cluster settings."

@@ -23,7 +23,10 @@ from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 
 async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview:
-    """Return the status of all shards. If the shard `own` has no usable slot table, report it as failed."""
+    """Return the status of all shards, given the status `own` of the shard that `cluster` is connected to.
+
+    If that shard's slot table is missing or corrupt, return an overview that reports the failure.
+    """
     try:
         return await fetch_overview(cluster, own)
     except Refused as refusal:

@@ -103,13 +103,16 @@ class ClusterArchive:
         return timelines_of(self.store.names(f"{self.info.cluster_id}/timelines"))
 
     def stored_parts(self) -> set[str]:
-        """Return the names of all objects in "files/"."""
+        """Return the object names of all snapshot file parts that the archive holds for this group."""
         return {f"files/{name}" for name in self.store.names(f"{self.info.cluster_id}/files")}
 
     # -- writing ----------------------------------------------------------------------------
 
     def new_timeline(self, reverts_count: int = 0) -> str:
-        """Generate a name for a new timeline. The timeline exists once it has a snapshot or a segment."""
+        """Return a unique name for a new timeline, without writing to the archive.
+
+        The name encodes `reverts_count`, the number of times that the cluster's volumes were rolled back.
+        """
         number = max((int(each.name.partition("-")[0]) for each in self.timelines()), default=0)
         suffix = f"-revert{reverts_count}" if reverts_count else ""
         return f"{number + 1:08}-{secrets.token_hex(4)}{suffix}"
@@ -123,8 +126,8 @@ class ClusterArchive:
     def add_entries(self, timeline: str, previous: Position, entries: Sequence[Entry]) -> Position:
         """Archive the entries that follow `previous`, and return the position of the last one.
 
-        The caller must verify that the source log contains `previous`. A failed call is safe to retry.
-        Also raises CorruptEntry.
+        The caller must verify that the node's log contains `previous`. A failed call is safe to retry.
+        Raises CorruptEntry if an entry cannot be decoded.
         """
         for segment, content in make_segments(timeline, previous, entries, self._keys):
             self._write(segment.name, msgpack.encode(content))
@@ -142,8 +145,9 @@ class ClusterArchive:
     ) -> int:
         """Archive a node's snapshot, and return the number of bytes that had to be uploaded.
 
-        Existing parts are read back, and replaced if corrupt. Files are verified one at a time in the
-        temporary directory. Also raises SnapshotCorrupted, StorageFailure, and any exception from `read`.
+        Data that is already stored intact is not uploaded again. Each remaining file is fetched with `read`
+        into a temporary directory and verified first. Raises SnapshotCorrupted if verification fails, and
+        StorageFailure on a local disk error.
         """
         tag = self._keys.tag
         new_bytes = 0
@@ -191,7 +195,7 @@ class ClusterArchive:
         return self._read_snapshot(snapshot)[0]
 
     def node_of(self, snapshot: StoredSnapshot) -> int:
-        """Return the id of the node that took a snapshot. Only snapshots from the same node share files."""
+        """Return the id of the node that took a snapshot."""
         return self._read_snapshot(snapshot)[1].node_id
 
     def parts_of(self, snapshot: StoredSnapshot) -> dict[str, int]:
@@ -340,9 +344,10 @@ class ClusterArchive:
     # -- verification (needs no secret key) -------------------------------------------------
 
     def missing_from(self, snapshot: StoredSnapshot, stored: set[str]) -> str | None:
-        """Return an error message if a snapshot is missing an object, else None. Reads only the manifest.
+        """Return an error message if an object that `snapshot` needs is not in `stored`, otherwise None.
 
-        `stored` is the result of `stored_parts`, which must be called after the snapshot was listed.
+        `stored` is the result of `stored_parts`. Fetch it after listing the snapshots, or a snapshot that was
+        uploaded in between would look incomplete.
         """
         try:
             missing = self.parts_of(snapshot).keys() - stored
@@ -351,10 +356,10 @@ class ClusterArchive:
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
     def check_complete(self, timeline_name: str, last_index: int, first_index: int = 0) -> int:
-        """Raise ArchiveCorrupted if a timeline's latest snapshot or its log up to `last_index` is incomplete.
+        """Check that no object is missing from a timeline's latest snapshot, or its log up to `last_index`.
 
-        Only segments starting at `first_index` are listed. Return the `first_index` for the next check, so
-        that the cost does not grow with the retention period.
+        Raises ArchiveCorrupted otherwise. Log segments that start before `first_index` are skipped, to keep
+        the listing short. Return the value to pass as `first_index` in the next call.
         """
         directory = f"{self.info.cluster_id}/timelines/{timeline_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
@@ -476,13 +481,13 @@ class RestorePoint:
 
     @property
     def restored_id(self) -> bytes:
-        """A hash that identifies this point in `Identity.restored`, regardless of its base snapshot."""
+        """A hash of this restore point's cluster id and log position, stored by each restored node."""
         at = self.position
         text = f"{self.cluster.info.cluster_id} {at.index} {at.term} {at.time_ms}"
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
     def chunks(self, file: SnapshotFile) -> Iterator[bytes]:
-        """Yield a file of the base snapshot in chunks. Can raise ArchiveError even after the last chunk."""
+        """Yield a file of the base snapshot in chunks. A digest mismatch raises ArchiveError at the end."""
         return self.cluster.chunks(file, self.key_tag)
 
     def entries(self) -> Iterator[Entry]:
@@ -491,7 +496,7 @@ class RestorePoint:
 
 
 def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
-    """Return the object names of a file's parts, keyed by offset."""
+    """Map the byte offset of each 8 MB part of a snapshot file to the part's object name in the archive."""
     return {
         offset: f"files/{file.digest.hex()}-{key_tag}-{offset // PART_BYTES}"
         for offset in range(0, file.size_bytes, PART_BYTES)
@@ -499,7 +504,10 @@ def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
 
 
 def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
-    """Copy a node's file to `path`, and verify it. Raises SnapshotCorrupted, StorageFailure."""
+    """Download a snapshot file to `path` with `read`, and verify it.
+
+    Raises SnapshotCorrupted if verification fails, and StorageFailure on a local disk error.
+    """
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for offset in range(0, file.size_bytes, _READ_BYTES):
         data = read(file.name, offset, min(_READ_BYTES, file.size_bytes - offset))

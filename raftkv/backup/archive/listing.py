@@ -64,7 +64,10 @@ def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
 def _events_of(
     cluster: ClusterArchive, timeline: Timeline, window: RecoveryWindow
 ) -> Iterator[tuple[int, str]]:
-    """Yield (index, output line) for each snapshot and flush in a window, possibly with duplicates."""
+    """Yield (log index, line to print) for each snapshot, FLUSHALL and FLUSHDB in a recovery window.
+
+    An event may be yielded more than once, because log segments can overlap.
+    """
     indexes = range(window.first.index, window.last.index + 1)
     for snapshot in timeline.snapshots:
         if snapshot.position.index in indexes:

@@ -36,7 +36,11 @@ def write_object(store: Store, name: str, content: bytes) -> None:
 
 
 def read_object(store: Store, name: str, bytes_max: int) -> bytes:
-    """Read an object, verify its header, and return its content. Raises ArchiveCorrupted, ArchiveError."""
+    """Read an object, verify its checksum, and return its content without the header.
+
+    Raises ArchiveCorrupted if the object is missing, too large or corrupt, and ArchiveError if its format
+    version is unsupported or the store fails.
+    """
     stored = store.get(name, bytes_max + _OVERHEAD_BYTES)
     content = stored[_HEAD_BYTES:]
     number = int.from_bytes(stored[len(_MAGIC) : len(_MAGIC) + 1])
@@ -60,7 +64,10 @@ class Keys:
     """An archive's age encryption keys: public keys for writing, and secret keys for reading."""
 
     def __init__(self, encrypt_to: Sequence[str], key_file: Path | None) -> None:
-        """Load the keys. `key_file` holds one or more keys in `age-keygen` format. Raises ArchiveError."""
+        """Parse the public keys in `encrypt_to`, and read the secret keys from an `age-keygen` file.
+
+        Raises ArchiveError if a key is invalid or the file is unreadable.
+        """
         self._key_file = key_file
         self._identities = [] if key_file is None else _read_identities(key_file)
         self._recipients = [_recipient_of(text) for text in encrypt_to]
@@ -73,7 +80,10 @@ class Keys:
         return bytes(_pyrage().encrypt(data, self._recipients)) if self._recipients else data
 
     def decrypt(self, data: bytes, tag: str, url: str) -> bytes:
-        """Decrypt `data` unless its key `tag` is PLAIN. Raises WrongKey, with `url` in the message."""
+        """Return `data` decrypted, or unchanged if `tag` is PLAIN, which marks unencrypted data.
+
+        Raises WrongKey if no secret key can decrypt it. `url` is used only in the error message.
+        """
         if tag == PLAIN:
             return data
         if not self._identities:

@@ -34,10 +34,10 @@ class Pruned:
 
 
 def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
-    """Delete the objects that are only needed to restore to before the retention period. Raises ArchiveError.
+    """Delete the snapshots and log segments that no restore point within the retention period needs.
 
-    Age is measured from the latest restorable entry, or from `now_ms` if that is earlier, so that neither a
-    backup outage nor a single wrong clock makes backups expire early.
+    The period is counted back from the latest restorable entry, or from `now_ms` if that is earlier, so that
+    neither a backup outage nor a single wrong clock makes backups expire early. Raises ArchiveError.
     """
     pruned = Pruned()
     timelines = cluster.timelines()
@@ -83,9 +83,10 @@ def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
 
 
 def _old_snapshots(timeline: Timeline, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
-    """Return the snapshots taken by `cutoff_ms`, from which pruning picks the oldest one to retain.
+    """Return a timeline's snapshots in log order, stopping before the first one newer than `cutoff_ms`.
 
-    A snapshot that comes after a recent snapshot in the log is excluded, because its timestamp is misleading.
+    Later snapshots can only look old because the clock was set back. Snapshots dated after `now_ms` have a
+    wrong timestamp, and are ignored.
     """
     past = (each for each in timeline.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))

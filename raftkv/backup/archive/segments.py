@@ -22,7 +22,7 @@ SEGMENT_BYTES_MAX: Final = ENTRY_BYTES_MAX + 2 * FULL_SEGMENT_BYTES
 
 
 class Content(Struct):
-    """The content of a segment. Only `data` is encrypted, so listing and pruning need no secret key."""
+    """A stored log segment: its entries in `data`, and metadata that is readable without a secret key."""
 
     #: The entry before the first one.
     previous: Position
@@ -36,7 +36,10 @@ class Content(Struct):
     data: bytes = b""
 
     def positions(self) -> list[Position]:
-        """Return `previous`, then the position of each entry. Only the first and last have checksums."""
+        """Return the position of the entry before this segment, followed by those of its own entries.
+
+        Only the first and the last position can have a checksum.
+        """
         found = [self.previous]
         for terms, elapsed_ms in self.steps[:-1]:
             before = found[-1]
@@ -44,7 +47,10 @@ class Content(Struct):
         return [*found, self.last]
 
     def check_has(self, position: Position, url: str) -> None:
-        """Raise TimelineMismatch unless `position` matches `previous` or an entry in this segment."""
+        """Raise TimelineMismatch unless `position` is an entry in this segment or the entry just before it.
+
+        `url` is used only in the error message.
+        """
         if not (position.matches(self.previous) or any(map(position.matches, self.positions()))):
             raise TimelineMismatch(
                 f"{url} belongs to a different timeline: it does not follow {position}, term {position.term}"
@@ -66,7 +72,11 @@ class Content(Struct):
 def make_segments(
     timeline: str, previous: Position, entries: Sequence[Entry], keys: Keys
 ) -> Iterator[tuple[Segment, Content]]:
-    """Pack `entries`, which must follow `previous`, into segments. Raises TimelineMismatch, CorruptEntry."""
+    """Pack log entries into segments, and yield the metadata and the content of each segment.
+
+    Raises TimelineMismatch unless `entries` directly follow `previous`, and CorruptEntry if an entry cannot
+    be decoded.
+    """
     content = Content(previous, previous)
     encoded: list[bytes] = []
     size_bytes = 0

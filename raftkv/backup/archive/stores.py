@@ -64,11 +64,11 @@ class Store(Protocol):
         """Delete objects durably, in any order. Missing ones are skipped."""
 
     def become_owner(self) -> None:
-        """If running as root, switch to the store's owner; see `raftkv.engine.offline.owner`."""
+        """If running as root, switch to the user who owns the store's local directory, if it has one."""
 
 
 def open_store(url: str) -> Store:
-    """Return the store for a URL or path, without accessing it. Raises ArchiveError."""
+    """Return the store for a URL or path, without accessing it. Raises ArchiveError for an invalid URL."""
     scheme, separator, _ = url.partition("://")
     is_mistyped = re.match(rf"\s*({'|'.join(CREDENTIALS)})(:|;?//)", url, re.IGNORECASE)
     if url and not separator and not is_mistyped:
@@ -231,7 +231,7 @@ class Bucket:
                         self._store.delete(name)
 
     def become_owner(self) -> None:
-        """Do nothing, because a bucket has no local files."""
+        """Do nothing. Switching to the archive owner's user id applies only to local directories."""
 
     @contextmanager
     def _failures(self, action: str) -> Iterator[None]:

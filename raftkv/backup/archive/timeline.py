@@ -61,7 +61,10 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Identifies a log entry by index, term and time. Index and term can repeat after a volume rollback."""
+    """Identifies a log entry by its index, term and cluster time.
+
+    The time is needed because a cluster whose volumes were rolled back reuses indexes and terms.
+    """
 
     index: int
     term: int
@@ -84,7 +87,7 @@ class Position:
         return self == other and (None in (self.checksum, other.checksum) or self.checksum == other.checksum)
 
     def is_at(self, entry: Entry) -> bool:
-        """True if this is the position of `entry`. Raises CorruptEntry."""
+        """True if this is the position of `entry`. Raises CorruptEntry if the entry cannot be decoded."""
         time_ms = decode_payload(entry.payload).time_ms if entry.kind is COMMAND else self.time_ms
         return self.matches(Position(entry.index, entry.term, time_ms, checksum_of(entry)))
 
@@ -157,7 +160,10 @@ class StoredSnapshot:
 
 @dataclass(slots=True)
 class Segment:
-    """The metadata of a log segment, as encoded in its object name. Its entry times never decrease."""
+    """The metadata of an archived range of log entries, as encoded in its object name.
+
+    Timestamps never decrease within a segment.
+    """
 
     timeline: str
     first_index: int
@@ -199,10 +205,13 @@ class RecoveryWindow:
 
 
 class Timeline:
-    """The snapshots and segments of one chain of log entries, as of one archive listing. Never empty."""
+    """The archived snapshots and log segments that belong to one history of a Raft log.
+
+    It has at least one snapshot or segment, and does not reflect later changes to the archive.
+    """
 
     def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
-        """Sort a timeline's parsed object names. Use `timelines_of` rather than calling this directly."""
+        """Build a timeline from snapshot and packed segment metadata in any order. See `timelines_of`."""
         self.name = name
         #: Oldest first.
         self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.created_ms))
@@ -227,7 +236,7 @@ class Timeline:
         return [each for each in self.snapshots if each.position.index <= index]
 
     def reach_from(self, snapshot: StoredSnapshot) -> int:
-        """Return the index of the last entry that can be replayed on a snapshot."""
+        """Return the highest log index that `snapshot` and the gap-free log after it can restore."""
         index = snapshot.position.index
         return max((segment.last_index for segment in self.chain(index)), default=index)
 
@@ -241,7 +250,7 @@ class Timeline:
 
     @property
     def end(self) -> Point:
-        """The last entry of any snapshot or segment, even if it can't be restored."""
+        """The index and time of the timeline's last archived entry, even if it cannot be restored."""
         points = [each.position.point for each in self.snapshots[-1:]]
         if self.last_segment is not None:
             points.append(self.last_segment.last)
@@ -289,7 +298,8 @@ def timelines_of(names: Iterable[str]) -> list[Timeline]:
 def latest_timeline(timelines: Sequence[Timeline]) -> Timeline | None:
     """Return the timeline that contains the cluster's latest state, or None if there are no timelines.
 
-    Timestamps are ignored because a clock may have been ahead. Indexes decrease only on a volume rollback.
+    That is the timeline with the highest log index since the most recent volume rollback. Timestamps are
+    not compared, because a clock may have been wrong.
     """
     return max(timelines, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
 
@@ -300,11 +310,11 @@ def reverts_in(timeline_name: str) -> int:
 
 
 def reverts_before(position: Position, latest: Timeline | None, *, is_current: bool) -> int:
-    """Return the volume rollback count for a new timeline that starts with a snapshot at `position`.
+    """Return how many volume rollbacks precede a new timeline that starts with a snapshot at `position`.
 
-    `latest` must have been listed before the snapshot was taken. `is_current` means that the snapshot has all
-    entries that were committed at the time of that listing. Otherwise the snapshot may come from a stale
-    node, and only its timestamp can reveal a rollback.
+    This is the count of `latest`, the latest timeline before the snapshot was taken, plus 1 if the log index
+    has gone backward since. Unless the snapshot is known to be up to date (`is_current`), a lower index may
+    just mean a lagging node, so it counts only if the snapshot also has a later timestamp.
     """
     if latest is None:
         return 0

@@ -43,7 +43,10 @@ def locked_as_owner(path: Path) -> contextlib.AbstractContextManager[DirectoryHa
 
 
 def run_check(path: Path, *, is_json: bool) -> int:
-    """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
+    """Check a stopped node's data directory and print the report. Return exit code 1 if corrupt, else 0.
+
+    Raises DataDirRefused or OSError if the directory cannot be opened.
+    """
     with ProgressDisplay() as display, locked_as_owner(path) as handle:
         report = check_fully(handle.path, display.progress, check_rows)
         if report.is_intact and report.applied is not None:
@@ -137,7 +140,7 @@ def run_log(
 ) -> int:
     """Print the log entries from index `first` to `last`. Return the exit code: 1 if the log is corrupt.
 
-    Raises DataDirRefused, StorageFailure, OSError.
+    Raises DataDirRefused, StorageFailure or OSError if the data directory or its log cannot be opened.
     """
     is_intact = True
 
@@ -168,7 +171,10 @@ def run_log(
 
 
 def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:
-    """Return the log's term, vote and positions, as a JSON object and as text lines. Raises LogCorrupted."""
+    """Return the header that `raftkv log` prints, as (JSON object, text lines). Raises LogCorrupted.
+
+    It shows the node id, current term, vote, last compacted entry and applied index.
+    """
     hard_state, boundary = log.head()
     applied = identity = None
     if (path / "FORMAT").exists():

@@ -21,9 +21,10 @@ _CONFIRMATION = "yes, lose them"
 
 
 def run_recover(path: Path, *, is_confirmed: bool) -> int:
-    """Force a new cluster from the data at `path`, and return the exit code. Prompt unless `is_confirmed`.
+    """Make the stopped node at `path` the only voter of a new cluster. Prompt first, unless `is_confirmed`.
 
-    Raises DataDirRefused, StorageFailure, OSError.
+    Return the exit code, which is 1 if the user cancels. Raises DataDirRefused, StorageFailure or OSError if
+    the data directory is unusable.
     """
     display = ProgressDisplay()  # before root drops its privileges
     with locked_as_owner(path) as handle:

@@ -89,11 +89,14 @@ class ClusterShape:
         return tuple(member for group in self.groups().values() for member in group)
 
     def last_node_with(self, key: str) -> int:
-        """Return the id of the last node with this optional port. Only HTTP extends beyond shard 1."""
+        """Return the highest node id that gets the port setting `key`, such as "http_port".
+
+        All nodes get an HTTP port, but only the nodes of shard 1 get standalone and Sentinel ports.
+        """
         return self.nodes * max(1, self.shards) if key == "http_port" else self.nodes
 
     def port_of(self, key: str, node_id: int) -> int:
-        """Return a node's port for a key of `OPTIONAL_PORTS`, 0 if it has none."""
+        """Return a node's value for the port setting `key`, such as "http_port", or 0 if it is disabled."""
         first = self.optional_ports.get(key, 0)
         return first + node_id - 1 if first and node_id <= self.last_node_with(key) else 0
 
@@ -116,7 +119,10 @@ class ClusterShape:
 
 
 def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
-    """Return `wanted` merged with the shards saved in cluster.json. Raises ConfigError if that is corrupt."""
+    """Return the topology `wanted`, updated with the shard history, such as removals, of earlier runs.
+
+    The history is read from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
+    """
     try:
         saved = _read_cluster_file(path / _CLUSTER_FILE)
     except (FileNotFoundError, NotADirectoryError):
@@ -134,7 +140,11 @@ class ClusterDir:
     """A cluster directory, locked until `close` is called or the process exits."""
 
     def __init__(self, path: Path, shape: ClusterShape) -> None:
-        """Create and lock the directory. Raises ConfigError on a topology mismatch, or DataDirRefused."""
+        """Create the directory if necessary, and lock it.
+
+        Raises ConfigError if it is in use or was not created for this topology, and DataDirRefused if its
+        data has an unsupported format.
+        """
         self.path = path
         self.shape = shape
         refuse_development_format(self.data_path(1))
@@ -168,10 +178,7 @@ class ClusterDir:
         return self.path / f"node{node_id}"
 
     def save_shape(self) -> None:
-        """Write cluster.json. This fixes the topology, so validate it first.
-
-        The file is written atomically. If the process dies earlier, the directory still counts as empty.
-        """
+        """Atomically save the topology to cluster.json. Validate it first, since later runs must match it."""
         unfinished = self.path / _UNFINISHED_FILE
         shape = self.shape
         stored: dict[str, object] = {"format": _FORMAT, "nodes": shape.nodes, "port": shape.port}
@@ -193,7 +200,7 @@ class ClusterDir:
         self.save_shape()
 
     def write_configs(self, texts: Mapping[int, str]) -> None:
-        """Write each node's configuration, by node id, and the secret if there is none yet.
+        """Write each node's configuration file from `texts`, and generate the cluster secret if missing.
 
         Only the user that runs raftkv can read these files, because a configuration may contain the password.
         """
@@ -282,7 +289,7 @@ class ClusterDir:
 
 
 def option_of(key: str) -> str:
-    """Return the option of `raftkv up` for a key of `OPTIONAL_PORTS`."""
+    """Return the command-line option for a port setting, such as "--http-port" for "http_port"."""
     return "--" + key.replace("_", "-")
 
 

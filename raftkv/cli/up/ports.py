@@ -22,10 +22,11 @@ _HTTP_PORT_OFFSET = 1000
 
 
 def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
-    """Fill in defaults for the optional ports that `shape` leaves unset, for all nodes or for none.
+    """Assign default standalone, Sentinel and HTTP ports where `shape` leaves them unset.
 
-    `reserved` lists other ports that the nodes use. Return the new topology, and a notice for each kind of
-    port that was skipped. Raises ConfigError if there are Sentinel ports but no standalone ports.
+    A kind of port stays disabled on all nodes if any node's default is in use or in `reserved`. Return the
+    new topology, and a notice for each such kind. Raises ConfigError if there are Sentinel ports but no
+    standalone ports.
     """
     defaults = (
         ("standalone_port", STANDALONE_PORT, "no standalone ports"),

@@ -40,7 +40,7 @@ class NodeProcess:
     def __init__(
         self, node_id: int, config_path: Path, log_path: Path, *, restart: bool, say: Callable[[str], None]
     ) -> None:
-        """`say` is called with each event to print, for example when the node starts or dies."""
+        """Prepare to run a node. `say` prints a message to the user, such as that the node has exited."""
         self._node_id = node_id
         self._config_path = config_path
         self._log_path = log_path
@@ -53,7 +53,10 @@ class NodeProcess:
         self.note = ""
 
     async def keep_running(self) -> None:
-        """Start the node, and restart it when it dies. Return once it is stopped or stays down."""
+        """Run the node, restarting it when it exits, until `stop` is called.
+
+        Return early if the node exits and restarts are disabled or its configuration is invalid.
+        """
         deaths_in_row = 0
         while not self._stopping.is_set():
             process = await self._start()
@@ -93,10 +96,10 @@ class NodeProcess:
         self._signal(signal.SIGKILL)
 
     def rotate_log(self) -> None:
-        """If the log is large, copy it over node1.log.1 and empty it.
+        """If the node's log file has reached `LOG_BYTES_MAX`, copy it to `<name>.1` and truncate it.
 
-        The node keeps its open file, so that it never depends on this process for logging. A line that it
-        writes between the end of the copy and the truncation is lost.
+        As with logrotate's copytruncate, the node keeps the file open, and lines written between the copy and
+        the truncation are lost.
         """
         path = self._log_path
         try:

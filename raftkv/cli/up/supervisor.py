@@ -74,7 +74,10 @@ class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
     def __init__(self, directory: ClusterDir, config: ServerConfig, *, restart: bool, screen: Screen) -> None:
-        """`config` may be any node's configuration. Raises ConfigError if its password file is unreadable."""
+        """Prepare to run the nodes. `config` is any node's configuration, for the settings that they share.
+
+        Raises ConfigError if the password file is unreadable.
+        """
         self._directory = directory
         self._config = config
         self._login = Login(
@@ -99,7 +102,7 @@ class Supervisor:
         }
 
     async def run(self) -> int:
-        """Run the cluster until a stop signal. Return the exit code, which is 1 if all nodes stay down."""
+        """Run the cluster. Return exit code 0 after a stop signal, or 1 if all nodes exit permanently."""
         loop = asyncio.get_running_loop()
         for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, self._on_stop_signal, number)
@@ -158,9 +161,10 @@ class Supervisor:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _status_of(self, addresses: Mapping[int, Address]) -> GroupStatus:
-        """Return the status of a group, with a row for exactly these nodes.
+        """Return the status of a Raft group, with one row for each node in `addresses`.
 
-        A node that rejoined as a replacement has a new id, but its row keeps the number in its file names.
+        Rows are labeled with the keys of `addresses`, which match file names such as node1.log, even if a
+        node has since rejoined the cluster under a new member id.
         """
         with ClusterClient(addresses.values(), login=self._login) as cluster:
             found = await collect_reports(cluster)
@@ -185,14 +189,21 @@ class Supervisor:
         return replace(status, nodes=nodes, leader=leader)
 
     def _on_waiting(self, text: str) -> None:
-        """Print why a node is not a member yet, if the reason is new. The text starts with its address."""
+        """Print `text`, which says why a node has not joined yet, unless it repeats that node's last message.
+
+        The first word of `text` must be the node's address.
+        """
         address = text.partition(" ")[0]
         if self._waits.get(address) != text:
             self._waits[address] = text
             self._screen.say(text)
 
     async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, GroupStatus]) -> bool:
-        """Distribute the slots of a new cluster via a node of shard 1. Return True once all are ready."""
+        """Distribute the slots if the cluster is new and sharded. Return True if it is ready for clients.
+
+        Requests go to `node_id`, a node of shard 1. A sharded cluster is ready once all reachable nodes agree
+        on the slot map.
+        """
         directory = self._directory
         shape = directory.shape
         if not shape.shards:
