@@ -126,7 +126,10 @@ class _Account:
 
     @property
     def wait(self) -> _Wait | None:
-        """The grant that the client is waiting for. Replies come first, as they unblock queued requests."""
+        """The client's pending request for memory, or None if it is not waiting.
+
+        If it needs memory for both a reply and more input, this is the request for the reply.
+        """
         return self.reply_wait or self.input_wait
 
 
@@ -134,7 +137,11 @@ class MemoryBudget:
     """Grants memory to a node's clients, oldest request first."""
 
     def __init__(self, settings: ServerSettings, clock: DeadlineClock) -> None:
-        """Create the budget. `clock` slows down while the node is busy, to avoid false client stalls."""
+        """Create a budget of `in_flight_bytes_max` bytes for the requests and replies of all clients.
+
+        `clock` is used to detect stalled clients. It slows down while the node is busy so that clients are
+        not blamed for the node's own delays.
+        """
         self._settings = settings
         self._clock = clock
         self._total_bytes = int(settings.config.in_flight_bytes_max)
@@ -159,7 +166,11 @@ class MemoryBudget:
 
     @property
     def bytes_max(self) -> int:
-        """The whole budget, or `clients_bytes_max` (redis maxmemory-clients) if that is set and lower."""
+        """The memory limit for all clients' requests and replies, in bytes.
+
+        It is `in_flight_bytes_max`, or `clients_bytes_max` (redis maxmemory-clients) if that is set and
+        lower.
+        """
         return min(self._settings.config.clients_bytes_max or sys.maxsize, self._total_bytes)
 
     @property
@@ -185,7 +196,10 @@ class MemoryBudget:
         self._share_bytes = max(self._sixth_bytes, self.third_bytes - size_bytes // 2)
 
     def add(self, client_id: int, holder: Holder) -> None:
-        """Register a client, or replace its holder."""
+        """Register a client. The budget uses `holder` to measure and reclaim the client's memory.
+
+        Registering the same client again replaces its holder.
+        """
         self._holders[client_id] = holder
 
     def remove(self, client_id: int) -> None:
@@ -223,12 +237,19 @@ class MemoryBudget:
         return False
 
     def end_reservation(self, client_id: int) -> None:
-        """Release the memory reserved for a resumed read that is about to run and build its reply."""
+        """Release the memory that was set aside for a client's delayed reply.
+
+        Call this just before retrying the read that had to wait for this memory.
+        """
         if (account := self._accounts.get(client_id)) is not None:
             account.reserved_bytes = 0
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
-        """True if `account` can be granted `size_bytes` now. Passing the `oldest` account saves a search."""
+        """True if the client `account` can be granted `size_bytes` of additional memory now.
+
+        Only the client with the oldest request may use the budget's reserve. Pass it as `oldest` if it is
+        known, to save a search.
+        """
         total_bytes = account.size_bytes + size_bytes
         if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self._share_bytes:
             return True
@@ -240,21 +261,25 @@ class MemoryBudget:
         return has_space and account is (oldest or self._find_oldest(account))
 
     def _has_space_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
-        """True if the oldest request could be granted `size_bytes`, given the usage in `pool_bytes`."""
+        """True if `size_bytes` more fit in the shared memory plus the reserve for the oldest request.
+
+        `pool_bytes` gives the bytes in use by clients with "small" and with "large" buffers.
+        """
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
-        """Return the client that may use the reserve for the oldest request. `asking` is the requester.
+        """Return the one client that may use the memory reserved for the oldest unfinished request.
 
-        The result is the oldest client that needs more memory, or soon may. A client that has used the
-        reserve keeps it while the node processes its request. If that request is queued behind incremental
-        reads, the oldest such read gets the reserve instead, because they could otherwise deadlock.
+        This is the oldest client that needs more memory, or soon may. `asking` is the client that is
+        requesting memory now, and is always a candidate. If the oldest client is queued behind slow reads
+        such as KEYS, the oldest of those readers is chosen instead, to avoid a deadlock.
         """
         silent_ns = self._clock.now_ns - _SILENCE_NS
         queued = None
         for account in self._accounts.values():
             usage = account.usage
+            # A client that has used the reserve keeps it while the node processes its request.
             is_served = account.has_borrowed and account.served_ns > silent_ns
             is_active = (is_served or account.active_ns > silent_ns) and not usage.is_anonymous
             is_growing = is_active and usage.request_bytes > UNCOUNTED_BYTES_MAX
@@ -297,7 +322,10 @@ class MemoryBudget:
         self._enforce_limits()
 
     def _maybe_resume(self, waiting: list[_Account]) -> bool:
-        """Resume the `waiting` clients whose grants fit, oldest first. Return True if any were resumed."""
+        """Grant memory to the `waiting` clients for which enough is free, and resume them, oldest first.
+
+        Return True if any client was resumed.
+        """
         has_resumed = False
         oldest = None
         for account in waiting:
@@ -316,13 +344,20 @@ class MemoryBudget:
         return has_resumed
 
     def _held_up(self, waiting: list[_Account]) -> list[_Account]:
-        """Return the `waiting` clients, plus those queued behind a waiting client's incremental read."""
+        """Return all clients that are blocked, directly or indirectly, by a lack of memory.
+
+        These are the `waiting` clients. If one of them is running a slow read such as KEYS, the clients that
+        are queued to start such a read are included too.
+        """
         if all(account.usage.long_read != "begun" for account in waiting):
             return waiting
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
 
     def _break_deadlock(self, waiting: list[_Account]) -> None:
-        """If the `waiting` clients are deadlocked, let the oldest one use more of the budget."""
+        """Raise the oldest client's memory limit if the `waiting` clients are deadlocked.
+
+        They are deadlocked if they themselves hold the memory that the oldest one is waiting for.
+        """
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
         if wait is None or self._has_space_for_oldest(
@@ -384,12 +419,12 @@ class MemoryBudget:
         return account
 
     def _book(self, account: _Account, size_bytes: int, *, is_grant: bool = False) -> None:
-        """Set the size of an account, and assign it to the matching pool.
+        """Record that a client now holds `size_bytes`, and classify it as small, large or anonymous.
 
-        A small account that slightly outgrows its grant stays in the small pool. Otherwise one client after
-        another could grow through the reserve for small requests, and together they would fill the rest of
-        the budget.
+        `is_grant` is True if the size includes newly granted memory, and False if it was only measured.
         """
+        # A small account that slightly outgrows its grant stays in the small pool. Otherwise one client
+        # after another could grow through the reserve for small requests, and fill the rest of the budget.
         small_bytes_max = SMALL_BYTES_MAX if is_grant or account.pool == "large" else 2 * SMALL_BYTES_MAX
         self._pool_bytes[account.pool] -= account.size_bytes
         if account.usage.is_anonymous:
@@ -417,7 +452,11 @@ class MemoryBudget:
         return self._clock.now_ns - max(account.active_ns, account.served_ns) > stall_ns
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
-        """Reclaim memory for the `waiting` clients when no large request has resumed for a while."""
+        """Free memory for the `waiting` clients by failing or disconnecting the clients that hold it.
+
+        Clients that have stopped sending or reading go first. Clients that are themselves waiting for memory
+        are failed only if they are deadlocked.
+        """
         needed_bytes = sum(account.wait.size_bytes for account in waiting if account.wait)
         holding = [account for account in self._accounts.values() if account.pool != "anonymous"]
         holding.sort(key=self._rank_for_eviction, reverse=True)
@@ -460,19 +499,30 @@ class MemoryBudget:
 
     @staticmethod
     def _rank_for_eviction(account: _Account) -> tuple[bool, bool, int]:
-        """Rank a client as Redis does for maxmemory-clients: the largest first, and NO-EVICT last."""
+        """Return a sort key for choosing which client to disconnect (redis maxmemory-clients).
+
+        The highest key goes first. Larger clients rank higher, and CLIENT NO-EVICT lowers the rank.
+        """
         return account.size_bytes > UNCOUNTED_BYTES_MAX, account.usage.is_evictable, account.size_bytes
 
     def _rank_by_overdraft(self, account: _Account) -> tuple[bool, bool, int]:
-        """Return an eviction rank: stalled clients first, then by the memory held without a grant."""
+        """Return a sort key for choosing whose memory to reclaim. The highest key goes first.
+
+        Large clients that have stopped sending or reading rank highest. The others rank by how much memory
+        they hold beyond what was granted.
+        """
         if account.wait is None and account.pool == "large" and self._is_stalled(account):
             return True, account.usage.is_evictable, account.size_bytes
         overdraft_bytes = account.size_bytes - account.granted_bytes
         return False, account.usage.is_evictable and overdraft_bytes > 0, overdraft_bytes
 
     def _release(self, account: _Account, *, must_close: bool = False) -> None:
-        """Make a client free its memory. This may write an error reply, which calls `update` again."""
+        """Make a client free memory by failing its requests or disconnecting it, then measure it again.
+
+        With `must_close`, the client is always disconnected.
+        """
         account.input_wait = None  # it discards its input, or asks again
+        # Releasing may write an error reply, which calls `update` again.
         self._is_releasing = True
         try:
             self._holders[account.client_id].release_memory(must_close=must_close)

@@ -75,9 +75,10 @@ class Checks:
         self.refresh()
 
     def refresh(self) -> None:
-        """Recompute whether commands need checks: with sharding, low disk space, or a running import.
+        """Recompute `are_needed`, which is True if each command must be checked before it runs.
 
-        Call this after a command that may have started an import, or stored a slot table.
+        Checks are needed in a sharded cluster, while disk space is low, and during an import. Call this
+        after a command that may have started an import or enabled sharding.
         """
         keyspace = self._keyspace
         #: False if only `maxmemory` can reject a command. Callers test it to save a call per command.
@@ -183,9 +184,9 @@ def unserved_slot(reply: Reply) -> int | None:
 def needs_repair(reason: str) -> Error:
     """Return the error for a shard that is unavailable until `raftkv shard repair` is run.
 
-    `reason` completes the sentence "this shard ..."; see `Ownership.repair_reason`. The prefix is not
-    CLUSTERDOWN, because clients would retry and then replace the message with their own.
+    `reason` completes the sentence "this shard ..." in the message.
     """
+    # Not CLUSTERDOWN, because clients would retry and then replace the message with their own.
     return Error(f"ERR this shard {reason}; it is unavailable until you run `raftkv shard repair`")
 
 
@@ -209,9 +210,11 @@ def shard_refusal(
 ) -> Error | None:
     """Return an error if this shard must not run the data command, else None.
 
-    The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave the
-    pages of a collection in the old slot, and the patterns of SORT could read any slot.
+    The usual reasons are keys that span slots or belong to another shard, an unavailable shard, and a
+    standalone client that uses the sharded database 0.
     """
+    # The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave
+    # the pages of a collection in the old slot, and the patterns of SORT could read any slot.
     if not spec.acl_categories:  # an internal command
         if "first_shard_only" not in spec.traits:
             return None

@@ -172,7 +172,7 @@ class CoreServer:
         self.clients.on_tick()
 
     def _tick_features(self) -> None:
-        """Run the periodic work of the features, before waiting clients poll. `Server` overrides this."""
+        """A hook for subclasses to run periodic work on each tick, before blocked clients are rechecked."""
 
     def tick_due_ns(self) -> int:
         """Return the monotonic time at which `on_tick` must next run."""
@@ -181,7 +181,10 @@ class CoreServer:
         return self.clients.tick_due_ns
 
     def on_second(self) -> None:
-        """Report subscriptions to the peers, and flush changed users and settings. Raises StorageFailure."""
+        """Once per second, report subscriptions to peers, and persist changed users and settings.
+
+        Raises StorageFailure if the disk write fails.
+        """
         self.pubsub.peers.on_second()
         # After a crash, the node uses the users and settings from its last flush until it has replayed the
         # log. Flush changes promptly so that a restart does not temporarily revive an old password.

@@ -254,7 +254,7 @@ class LoopLag:
         return max(self._last_interval_ns, self._running_ns)
 
     def on_tick(self, now_ns: int) -> int:
-        """Record a tick that runs now. Return its delay."""
+        """Record that the periodic timer fired at `now_ns`, and return how late it was, in nanoseconds."""
         late_ns = self.latest_ns = max(0, now_ns - self.due_ns)
         if now_ns >= self._interval_end_ns:
             self._last_interval_ns = self._running_ns

@@ -55,7 +55,10 @@ class Stopwatch:
         self._set_sampling(self.times_each)
 
     def on_tick(self) -> None:
-        """Count a timer tick, and turn histogram sampling on or off."""
+        """Count a timer tick. Command durations are sampled for the histograms during one tick in 100.
+
+        With a slow log threshold below 1 ms, sampling is always on.
+        """
         self._ticks_count += 1
         self._set_sampling(self.times_each or self._ticks_count % _TICKS_PER_SAMPLE == 0)
 
@@ -73,9 +76,10 @@ class Stopwatch:
         duration_ns: int,
         session: Session | None = None,
     ) -> None:
-        """Record that the handler of a request returned `result` after `duration_ns`.
+        """Record a command's execution time, `duration_ns`, for SLOWLOG, LATENCY and INFO.
 
-        An incremental read is recorded when it finishes. The slow log names the client of `session`.
+        If the handler's `result` is an unfinished incremental read, the total time is recorded when it
+        finishes. `session` supplies the client's address and name for the slow log.
         """
         if type(result) is Sliced:
             result.work = self._timed_steps(spec, args, result.work, duration_ns, session)

@@ -97,7 +97,10 @@ class Patterns:
         return work + len(names) * self._work_per_name
 
     def unmatched(self, names: list[bytes], *, is_limited: bool = True) -> list[bytes]:
-        """Return the names that no pattern matches. Names that take too much work count as unmatched."""
+        """Return the keys or channels among `names` that no pattern matches.
+
+        With `is_limited`, names that are too expensive to check are returned as unmatched too.
+        """
         if is_limited and len(names) * self._work_per_name > self._work_max:
             return names
         if prefixes := self._prefixes:
@@ -138,7 +141,10 @@ _KeyUse = tuple[tuple[str, ...], list[bytes]]
 
 
 def _key_uses(spec: CommandSpec, args: list[bytes]) -> list[_KeyUse]:
-    """Return a request's first key and its other keys, each with the flags that say how they are accessed."""
+    """Return (access flags, keys) pairs for a request: one for its first key, and one for the rest.
+
+    The flags say whether the keys are read or written. A request without keys yields an empty list.
+    """
     if "not_key" in spec.keys.flags or not (keys := keys_of(spec, args)):
         return []
     if spec.wrapped is not None:  # the wrapped command is checked on its own
@@ -279,7 +285,10 @@ class User(Struct, array_like=True, dict=True):
         return max(denials, key=lambda each: (_REASONS.index(each.reason), each.position))
 
     def _remember(self, permit: Permit, spec: CommandSpec) -> None:
-        """Cache that `permit` allows the command `spec` so that later checks match only keys or channels."""
+        """Cache that the selector `permit` allows the command `spec`.
+
+        Later requests for this command then only need a check of their keys or channels.
+        """
         if "publishes" in spec.traits:
             self.shortcuts[spec.name] = Shortcut(itemgetter(slice(1, 2)), permit.channels)
         elif not (permit.selector.has_all_keys or spec.keys.has_none or "not_key" in spec.keys.flags):
@@ -298,7 +307,10 @@ class User(Struct, array_like=True, dict=True):
         )
 
     def count_allowed(self, specs: list[CommandSpec], requests: list[list[bytes]]) -> int:
-        """Return how many leading `requests` the user may run, checking at most `len(specs)` of them."""
+        """Return how many of `requests` precede the first one that the user may not run.
+
+        `specs` has the command of each request. Requests beyond `len(specs)` are not checked or counted.
+        """
         shortcuts = self.shortcuts
         names = []
         if first := shortcuts.get(specs[0].name):  # usually a single match checks all keys

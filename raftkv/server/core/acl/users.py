@@ -56,11 +56,9 @@ def _read_summary(keyspace: Keyspace) -> _UsersSummary:
 
 
 def _next_acl_version(keyspace: Keyspace) -> int:
-    """Return an unused ACL version, the number that identifies one revision of a user's permissions.
-
-    In a sharded cluster, a version is at least the current time in ms, because restoring shard 1 from a
-    backup rewinds the stored counter while the other shards and their clients still use later versions.
-    """
+    """Return an unused ACL version, the number that identifies one revision of a user's permissions."""
+    # With shards, use at least the current time in ms. Restoring shard 1 from a backup rewinds the stored
+    # counter, while the other shards and their clients still use later versions.
     return max(_read_summary(keyspace).last_acl_version + 1, keyspace.now_ms if keyspace.ownership else 0)
 
 

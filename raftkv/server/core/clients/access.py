@@ -52,10 +52,10 @@ def check_permissions(session: Session, spec: CommandSpec, args: list[bytes]) ->
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return the command spec and the arguments that MULTI queues for an ACL SETUSER or DELUSER.
+    """Return the (spec, args) to queue in a transaction in place of the command `spec`.
 
-    The handler runs before the command is queued, and `outcome` is its result. Usually this is an internal
-    write for the leader, which is queued as is. An error is queued as a command that returns it at EXEC.
+    `outcome` is either the internal write that ACL SETUSER or DELUSER was converted to, or an error. The
+    write is queued as is. For an error, a stub command is queued that returns this error at EXEC.
     """
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
@@ -93,15 +93,15 @@ def runs_without_users(spec: CommandSpec) -> bool:
 
 
 def must_wait_for_users(session: Session, spec: CommandSpec) -> bool:
-    """True if a LOCAL command must not run yet, because this node just started and its ACL may be stale.
+    """True if a node-local command must wait, because this node just started and its ACL may be stale.
 
-    Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
-    because operators need these commands most when there is no leader. A corrupt node rejects them all,
-    because its copy of the users may be stale. A node that `lacks_users` does not trust any login.
-
-    Reads and writes need no such check. They wait until the node has caught up, and by then `adopt_users` has
-    closed the connections whose user has changed.
+    Until the node has caught up, pub/sub commands wait. Administrative commands wait only if the client is
+    remote and has no password, or if the node is corrupt. On a new node that has never received the ACL
+    users, nearly all commands wait.
     """
+    # Most administrative commands pass, because operators need them most when there is no leader. Reads and
+    # writes need no such check. They wait until the node has caught up, and by then `adopt_users` has closed
+    # the connections whose user has changed.
     node = session.node
     if node.has_caught_up:
         return False
@@ -125,13 +125,13 @@ def must_wait_for_users(session: Session, spec: CommandSpec) -> bool:
 
 
 class UnconfirmedLogins:
-    """Tracks logins that this node accepted without catching up first, possibly with a revoked password.
+    """Tracks logins that were checked against a possibly stale ACL, and may have used a revoked password.
 
-    Such a login is unconfirmed until the node has applied every entry that was committed before the login. If
-    the client's user changes in that time, `adopt_users` marks the client for disconnection.
-
-    `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
+    A login stays unconfirmed until this node has applied every entry that was committed before the login. If
+    the client's ACL user changes in that time, the client is disconnected.
     """
+
+    # `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -147,7 +147,10 @@ class UnconfirmedLogins:
         return session.client_id in self._asked or session.client_id in self._newer
 
     def add(self, session: Session) -> None:
-        """Mark a client's login as unconfirmed, unless this node is the active leader."""
+        """Record that a client's login was checked against a possibly stale ACL, and start to catch up.
+
+        Does nothing on the active leader, whose ACL is always current.
+        """
         if not self._group.is_serving:
             self._newer.add(session.client_id)
             if not self._is_catching_up:
@@ -159,7 +162,10 @@ class UnconfirmedLogins:
         self._newer.discard(client_id)
 
     def _confirm(self) -> None:
-        """Confirm the logins for which this node has caught up, and start to catch up for newer ones."""
+        """Mark the logins that preceded this node's last catch-up with the leader as confirmed.
+
+        If more clients have authenticated since, start another catch-up, which calls this method again.
+        """
         self._asked = self._newer
         self._newer = set()
         self._is_catching_up = bool(self._asked)

@@ -116,7 +116,7 @@ class BlockedKeys:
 
     @property
     def group_keys_count(self) -> int:
-        """Number of keys that XREADGROUP is blocked on. No other command is unblocked by a deletion."""
+        """Number of keys on which clients are blocked in XREADGROUP."""
         return len({(db, key) for db, key, wanted in self._queues if isinstance(wanted, EntriesForGroup)})
 
     def add(self, client: BlockedClient) -> None:
@@ -203,7 +203,7 @@ class BlockedKeys:
             self._group.when_stored(self._serve)
 
     def _serve(self) -> None:
-        """Wake the blocked clients for which the stored state has elements."""
+        """Check the changed keys in the committed data, and wake the blocked clients that can now pop."""
         changed = self._changed
         self._changed = {}
         for db, key in changed:
@@ -230,12 +230,14 @@ class BlockedKeys:
             self._group.when_stored(self._serve)
 
     def _serve_uncommitted(self) -> None:
-        """As the leader, wake the clients for which the entry that was just proposed has elements.
+        """On the leader, wake the blocked clients whose keys got elements in the entry just proposed.
 
-        That entry may never be committed, so waking is only a hint. The pop is an ordinary write, which is
-        answered through its own, later entry. If both entries are lost, it runs again on the next leader, and
-        a client that gets nothing keeps its place. XREAD is not woken, because it reads the stored state.
+        This saves waiting for the commit. It is safe because a woken client only submits a pop, which is not
+        answered until its own, later log entry commits. XREAD clients are not woken, because they read only
+        committed data.
         """
+        # If both entries are lost, the pop runs again on the next leader. A client that gets nothing keeps
+        # its place in the queue.
         for db, key in self._executor.awaited_keys():
             for name, queue in list(self._by_key.get((db, key), {}).items()):
                 if self._is_overdue():
@@ -248,9 +250,10 @@ class BlockedKeys:
                     self._wake(name, queue, wanted.available(keyspace, key))
 
     def _wake(self, name: _Name, queue: _Queue, available_count: int) -> None:
-        """Wake the longest-waiting clients of a queue: one per element, minus the pops in flight.
+        """Wake the longest-waiting clients in `queue`, whose key has `available_count` elements to pop.
 
-        A pop counts as in flight until its attempt ends. If it finds nothing, its client stays first in line.
+        One client is woken per element, not counting the elements that already woken clients are about to
+        pop.
         """
         free_count = min(available_count - queue.attempts_count, _ATTEMPTS_MAX)
         sleeping = filter(attrgetter("is_asleep"), queue.clients)

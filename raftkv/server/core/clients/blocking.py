@@ -59,7 +59,8 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
 async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Reply:
     """Run XREAD or XREADGROUP with BLOCK: try once, and wait for new entries if there were none.
 
-    The first attempt of XREADGROUP also creates the consumer. Raises CommandError, as for a redirect.
+    The first attempt of XREADGROUP also creates the consumer. Raises CommandError if the client must be
+    redirected, or if the read fails.
     """
     task.redirect(read.keys[0], is_write=spec.may_write)
     kinds: list[Wanted] = []
@@ -207,7 +208,10 @@ async def _try_write(task: Task, args: list[bytes]) -> Reply:
 async def _try_read(
     task: Task, spec: CommandSpec, args: list[bytes], prepare: Callable[[Keyspace], None] = lambda _: None
 ) -> Reply:
-    """Call `prepare`, then run the read command `spec` on the same state. Return the command's reply."""
+    """Run the read command `spec` once, as a linearizable read, and return its reply.
+
+    `prepare` is called with the keyspace immediately before the command runs.
+    """
 
     def read(keyspace: Keyspace) -> Any:
         prepare(keyspace)

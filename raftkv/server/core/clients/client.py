@@ -145,9 +145,11 @@ class Client:
     # -- connection events ------------------------------------------------------------------
 
     def confirm_login(self) -> None:
-        """Block a new client until this follower has caught up and can verify its passwordless login.
+        """Block a new client until this follower has caught up, then recheck its automatic login.
 
-        If the node cannot catch up now, the client is not blocked, and its login is marked as unconfirmed.
+        A client is logged in automatically by its TLS certificate, or if `default` has no password. If the
+        node cannot catch up now, the client proceeds, but is disconnected if its ACL user turns out to have
+        changed.
         """
         may_be_revoked = self.session.is_authenticated and self._context.node.users.by_name
         if not self._can_catch_up():
@@ -268,9 +270,10 @@ class Client:
 
     @property
     def predates_users(self) -> bool:
-        """True if the client connected to a new shard before the shard had copied the cluster's users.
+        """True if the client connected before this new shard had received the ACL users from shard 1.
 
-        Its login may then be invalid. The first request after the copy clears this flag.
+        Such a client was not authenticated against the real ACL. The flag is cleared by its first request
+        after the users arrive.
         """
         return self._lookup.predates_users
 
@@ -395,11 +398,10 @@ class Client:
             self._send()
 
     def _next_batch(self, requests: list[list[bytes]]) -> tuple[Specs, list[list[bytes]]]:
-        """Split the first batch off `requests`. Return the specs of its commands, and its requests.
+        """Return (command specs, requests) for the leading `requests` that can start together.
 
-        A single spec stands for all requests of the batch. If the batch has all requests, the list `requests`
-        itself is returned. If the first request is invalid, or is queued after MULTI, it is answered here,
-        and both results are empty.
+        There is one spec per request, or just one if all have the same command. If the first request is
+        invalid, or is queued after MULTI, it is answered here and both parts are empty.
         """
         queued = self.session.queued
         if queued and self._multi.maybe_queue(queued, requests[0]):
@@ -412,6 +414,7 @@ class Client:
             return (), []
         first = specs[0]
         # A compound command determines how many requests it consumes.
+        # `_process` relies on getting the list `requests` itself if the batch has all requests.
         batch = requests if first.is_compound or len(specs) == len(requests) else requests[: len(specs)]
         is_uniform = len(specs) == 1 or all(spec is first for spec in specs)
         return (first,) if is_uniform else specs, batch
@@ -471,11 +474,10 @@ class Client:
         return count
 
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
-        """Start a batch of requests, with the extra steps for CLIENT PAUSE, MONITOR and CLIENT TRACKING.
+        """Start a batch of requests while CLIENT PAUSE, MONITOR or CLIENT TRACKING is active.
 
-        Return how many requests have started. `slice_count` counts the batch and the requests that are about
-        to start after it. A batch with keys to track waits until the client has no pending replies so that
-        each invalidation is sent either before or after all replies of the batch.
+        Return how many requests have started. `slice_count` is the number of requests in `batch`, plus the
+        pipelined requests that are about to start after it.
         """
         context = self._context
         session = self.session
@@ -506,6 +508,8 @@ class Client:
                 specs = specs[:1]
                 batch = batch[:1]
         inner = queued.requests if queued and "runs_queued" in spec.traits else []
+        # A batch with keys to track waits until the client has no pending replies so that each invalidation
+        # is sent either before or after all replies of the batch.
         requests = list(zip(cycle(specs), batch))
         keys, has_script = cached_keys(tracker, inner or requests) if tracker else ([], False)
         is_tracked = has_script or bool(keys)
@@ -574,7 +578,10 @@ class Client:
             self.resume()
 
     def _has_nothing_to_resume(self) -> bool:
-        """True if `resume` would only unblock the client, as is usual for clients that do not pipeline."""
+        """True if the client has no buffered input, does not use CLIENT TRACKING, and has output space.
+
+        It can then be unblocked without the cost of calling `resume`.
+        """
         queue = self.request_queue
         has_input = queue.backlog or queue.unparsed or queue.parser.error
         return not (has_input or self.session.tracker or self._connection.is_output_full)
@@ -695,7 +702,11 @@ class Client:
         return None
 
     def _may_begin(self, spec: CommandSpec) -> bool:
-        """True unless a LOCAL command must wait for this node to catch up or to discover a master."""
+        """True if the node-local command `spec` may start now.
+
+        It may have to wait, for at most `leader_wait_ms`, until this node has current ACL users or, on a
+        Sentinel port, knows the master.
+        """
         sentinel = self.session.sentinel
         if sentinel is None:
             must_wait = must_wait_for_users(self.session, spec)

@@ -94,7 +94,11 @@ class CompoundCommands:
         return 1, self._task.start(work, queued.requests if queued else [(spec, args)], is_popping=is_popping)
 
     async def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Any:
-        """Run ACL SETUSER or DELUSER. Followers forward them, as cluster clients send them to all nodes."""
+        """Run ACL SETUSER or DELUSER as a replicated write, and return the reply.
+
+        A follower forwards the write instead of redirecting, because cluster clients send these commands to
+        every node.
+        """
         command = self._context.run_local(spec, self._session, args)
         if type(command) is not list:
             return command

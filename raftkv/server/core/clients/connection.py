@@ -219,7 +219,10 @@ class Connection(asyncio.Protocol):
         self._update_flow()
 
     def limit_read_size(self, buffer: memoryview) -> None:
-        """Limit socket reads to the granted size under memory pressure. `buffer` is scratch space."""
+        """Under memory pressure, limit each socket read to the memory that this client was granted.
+
+        `buffer` is a shared receive buffer for these reads.
+        """
         if not self.request_queue.missing_bytes:
             self._next_check_bytes = min(self._next_check_bytes, self.input_bytes)
         if self._transport is not None and not self._has_limited_reads:
@@ -232,14 +235,14 @@ class Connection(asyncio.Protocol):
         return max(UNCOUNTED_BYTES_MAX, self._next_check_bytes - self.input_bytes)
 
     def _update_flow(self) -> None:
-        """Mark the client as slow if too many replies are unsent, and set the transport's water marks.
+        """Apply backpressure: mark the client as slow and pause its requests if too many replies are unsent.
 
-        A slow client's requests are paused. The transport calls `resume_writing` when the unsent replies drop
-        to a quarter of `_slow_bytes`.
-
-        For other clients both marks are 0, so the transport calls `pause_writing` as soon as the kernel's
-        send buffer is full, and `resume_writing` when all bytes are sent.
+        Also set the transport's write buffer limits, which determine when asyncio calls `pause_writing` and
+        `resume_writing`.
         """
+        # A slow client resumes when its unsent replies drop to a quarter of `_slow_bytes`. For other clients
+        # both marks are 0, so the transport calls `pause_writing` as soon as the kernel's send buffer is
+        # full, and `resume_writing` when all bytes are sent.
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -332,7 +335,8 @@ class Connection(asyncio.Protocol):
     def is_drained(self) -> bool:
         """True if closing is safe, because the kernel has sent the replies to all started requests.
 
-        An HTTP connection closes itself after responding, so it is drained only if its command never starts.
+        An HTTP connection counts as drained only if its command has not started. Otherwise it closes itself
+        after the response.
         """
         if self._transport is None or self.client.owes_replies:
             return False
@@ -377,7 +381,7 @@ class Connection(asyncio.Protocol):
             self.kill()
 
     def _count_taken(self, transport: asyncio.Transport) -> int:
-        """Return a byte count that changes while the client reads replies."""
+        """Return roughly how many reply bytes the client has received, to detect whether it still reads."""
         unsent_bytes = transport.get_write_buffer_size()
         taken_bytes = self._output_bytes - unsent_bytes
         if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
@@ -439,7 +443,10 @@ class Connection(asyncio.Protocol):
         return True
 
     def _write_checked(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Coalesce short replies while the socket is backed up, and write all others. Enforce the limits."""
+        """Send `data` to the client, and close the connection if that exceeds its output buffer limit.
+
+        While the socket's send buffer is full, short replies are collected and later written together.
+        """
         if len(self._coalesced) + len(data) > _COALESCED_BYTES_MAX:
             self._write_coalesced()
         if self.state.is_backed_up and len(data) <= _COALESCED_BYTES_MAX:
@@ -491,10 +498,8 @@ class Connection(asyncio.Protocol):
             self.cut_off("output", "output buffer limit exceeded for too long")
 
     def _check_input(self) -> None:
-        """Enforce the input limits, and ask the budget for more input.
-
-        This does not run for every chunk, because the queue grows no faster than bytes arrive.
-        """
+        """Enforce the query buffer and request size limits, then request memory for reading more input."""
+        # This need not run for every chunk, because the queue grows no faster than bytes arrive.
         queue = self.request_queue
         held_bytes = self.client.request_bytes + self.session.transaction_bytes
         limit_bytes = self._context.config.query_buffer_bytes_max  # redis client-query-buffer-limit
@@ -508,7 +513,11 @@ class Connection(asyncio.Protocol):
             self._request_input(held_bytes, min(queue.missing_bytes, limit_bytes - held_bytes))
 
     def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
-        """Stop reading until the budget grants memory for more input, or for an argument's missing bytes."""
+        """Request memory for more input from the node's budget, and pause reading until it is granted.
+
+        `held_bytes` is the memory that the client's requests already use. `missing_bytes` is how much of a
+        partly received request is known to be still to come.
+        """
         needs_grant = held_bytes + missing_bytes > UNCOUNTED_BYTES_MAX
         is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < SMALL_BYTES_MAX)
         step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _STEP_BYTES, missing_bytes)
@@ -529,7 +538,7 @@ class Connection(asyncio.Protocol):
         self.throttle()
 
     def measure(self) -> Usage:
-        """Return the memory and the progress of this client, for the budget."""
+        """Return this client's buffer sizes and transferred bytes, for the node's memory budget."""
         session = self.session
         client = self.client
         transport = self._transport
@@ -604,11 +613,11 @@ class Connection(asyncio.Protocol):
             self.kill()
 
     def _transport_bytes(self, transport: asyncio.Transport) -> int:
-        """Return the memory used by the replies that `transport` holds.
+        """Return the bytes of memory that `transport` holds for replies that are not completely sent.
 
-        The transport reports only its unsent bytes, but frees a reply only after the last of them. The kernel
-        accepts about 4 MB immediately, so an unread 5 MB reply would count as 1 MB.
+        A large, partly sent reply counts in full, because it is freed only after its last byte is sent.
         """
+        # The kernel accepts about 4 MB immediately, so an unread 5 MB reply has only 1 MB of unsent bytes.
         sent_bytes = self._output_bytes - transport.get_write_buffer_size()
         for first, end in self._long_writes:
             if sent_bytes < end:
@@ -634,7 +643,7 @@ class Connection(asyncio.Protocol):
             state.output_bytes += transport.get_write_buffer_size()
 
     def set_awaits_tick(self, awaits_tick: bool) -> None:
-        """Pause reading from the socket so that the node's overdue tick can run. False ends the pause."""
+        """Pause socket reads so that the node's overdue timer tick can run, or resume them if False."""
         self.awaits_tick = awaits_tick
         self.throttle()
 

@@ -198,7 +198,10 @@ class ServerContext:
         self.cut_offs[limit] += 1
 
     def count_error(self, error: Error) -> None:
-        """Count an error reply by prefix. Malformed or excess prefixes from scripts count as ERR."""
+        """Count an error reply under its prefix, such as WRONGTYPE, for INFO errorstats.
+
+        Scripts can invent prefixes, so malformed ones, and new ones beyond a limit, count as ERR.
+        """
         kind = error.prefix
         counts = self.errors
         has_counter = kind in counts or (len(counts) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
@@ -241,7 +244,10 @@ class ServerContext:
             self.counts.rejected[spec.name] += 1
 
     def note_unblocked(self, session: Session, args: list[bytes]) -> None:
-        """Add a blocking command to the slow log when it unblocks. As in Redis, wait time is excluded."""
+        """Add a blocking command that has just unblocked to the slow log, if the log's threshold is 0.
+
+        Its duration is recorded as 0, because time spent blocked does not count, as in Redis.
+        """
         if self.config.slowlog_slower_than_us == 0:
             time_s = self.clock.wall_ms() // 1000
             self._slowlog.note(
@@ -314,11 +320,12 @@ class ServerContext:
         self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
-        """Append a hint about the standalone port, if enabled, to a cluster-only error such as CROSSSLOT.
+        """Return the cluster-only error `refusal`, such as CROSSSLOT, with a hint to use the standalone port.
 
-        Clients recognize these errors by their prefix. MOVED gets no hint because clients parse the whole
-        message, and the SELECT error gets none because FreeRedis compares its full text.
+        The error is returned unchanged if that port is disabled or the cluster is sharded.
         """
+        # Clients recognize these errors by their prefix. Do not use this for MOVED, which clients parse
+        # completely, or for the SELECT error, whose full text FreeRedis compares.
         ports = self.config.client_ports
         port = ports.tls_standalone if session.connection.is_tls else ports.standalone
         if not port or self.executor.keyspace.ownership is not None:

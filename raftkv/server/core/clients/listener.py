@@ -81,7 +81,10 @@ class Clients:
             connection.adopt_limits()
 
     def adopt_shard(self, number: int) -> None:
-        """Record this node's shard number. Outside shard 1, close standalone and Sentinel connections."""
+        """Record this node's shard number.
+
+        Only shard 1 serves standalone and Sentinel clients, so a node of another shard disconnects them.
+        """
         if number == self._shard_number:
             return
         self._shard_number = number
@@ -242,10 +245,12 @@ class Clients:
                 connection.set_awaits_tick(True)
 
     def _resume_reading(self) -> None:
-        """Resume reading from the sockets that were paused for an overdue tick, longest waiting first.
+        """Resume reading from the sockets that were paused to let the node's timer tick run.
 
-        Clients that were just served pause for one more tick, or epoll would report them first again.
+        The longest-waiting clients resume first. For fairness, clients that were read from since the
+        previous tick stay paused until the next one.
         """
+        # Without the extra pause, epoll would report the same clients first again.
         paused = self._paused
         self._paused = []
         self._reading_end_ns = None

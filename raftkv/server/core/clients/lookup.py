@@ -149,7 +149,10 @@ class Lookup:
         return self._unless_loading(self._resolve_allowed(args))
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
-        """Reject PING and data commands while loading, as Redis does. Operators need the other commands."""
+        """Return `spec`, or raise -LOADING if it is PING or a data command and the node is unavailable.
+
+        Other commands still pass, because operators need them during an outage.
+        """
         needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
@@ -157,9 +160,10 @@ class Lookup:
         return spec
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
-        """Return the spec of a request in a new shard, which may not have copied the users of shard 1 yet.
+        """Return the spec of a request from a client that connected before this new shard had the ACL users.
 
-        Until it has, only `runs_without_users` commands and repair steps are allowed. Others raise -LOADING.
+        Until the users arrive from shard 1, only shard repair and commands that reveal no data are allowed.
+        All others raise CommandError with -LOADING.
         """
         if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` kept the connection open
             self.predates_users = False
@@ -174,7 +178,10 @@ class Lookup:
         return spec
 
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
-        """Return the spec of an unauthenticated client's request, or raise -NOAUTH (redis authRequired)."""
+        """Return the spec of an unauthenticated client's request (redis authRequired).
+
+        Raises CommandError with -NOAUTH if the command requires authentication.
+        """
         spec = self._table.resolve(args)
         if not must_authenticate(self._session):  # a password is no longer required
             self._session.admit()
@@ -195,11 +202,13 @@ def _check_while_subscribed(spec: CommandSpec) -> None:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a function that finds the command that all requests share, and checks the permissions of `user`.
+    """Return a variant of `common_command` that also checks the ACL permissions of `user`.
 
-    If the function returns None, the caller must check each request separately. It duplicates the loop in
-    `common_command`, because calling that and then collecting the keys costs 3 % of a GET.
+    The returned function takes pipelined requests. It returns their spec if all use the same single-key
+    command and are allowed, or None if each request must be checked separately.
     """
+    # This duplicates the loop in `common_command`. Calling that and then collecting the keys costs 3 % of a
+    # GET.
     open_commands = user.open_commands
     shortcuts = user.shortcuts
 

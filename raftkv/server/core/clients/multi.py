@@ -144,7 +144,10 @@ class Multi:
         return True
 
     def _is_out_of_memory(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if a request must get -OOM instead of being queued. If in doubt, EXEC checks later."""
+        """True if a request after MULTI must be rejected with -OOM instead of being queued.
+
+        False if this node cannot tell yet, for example as a follower. The leader checks again at EXEC.
+        """
         executor = self._context.executor
         is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
@@ -165,7 +168,10 @@ class Multi:
         self._lookup.update()
 
     def can_pipeline(self, queued: Queued) -> bool:
-        """True if the transaction can be submitted as one pipelined write, without needing a `Task`."""
+        """True if EXEC can be submitted as one ordinary write, without waiting for earlier replies.
+
+        False if the transaction is read-only, or needs extra steps, as for WATCH or node-local commands.
+        """
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
         # Later requests must wait for an ACL change, because it may affect this client.
@@ -235,7 +241,10 @@ class Multi:
             self.unfinished_bytes = 0
 
     def _read(self, watch: Watch | None, reads: Transaction | None, _keyspace: Keyspace) -> Reply:
-        """Return the null array if a watched key has changed, else the replies to `reads`, if given."""
+        """Check the watched keys, then run the read-only transaction `reads` and return its replies.
+
+        Return the null array if a watched key has changed. Otherwise return None if `reads` is None.
+        """
         if watch and watch.is_broken:
             return NULL_ARRAY
         return None if reads is None else self._context.executor.read_transaction(reads)
@@ -286,7 +295,10 @@ class Multi:
                 self._context.calls[spec.name] += 1
 
     async def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Reply:
-        """Run the LOCAL commands of a transaction whose other commands are done. Return all replies."""
+        """Run a transaction's node-local commands, such as PUBLISH, and return the complete EXEC reply.
+
+        `data_replies` are the replies to its data commands, which have already run.
+        """
         context = self._context
         session = self._session
         task = self._task

@@ -55,13 +55,14 @@ class OtherShards(Protocol):
     async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
         """Change users or cluster settings on shard 1, and wait for all shards to apply the change.
 
-        Return the write's reply, and the error that replaces it if some shards lag, or else None.
+        Return (reply, lag error). The lag error is None unless a shard did not apply the change in time, in
+        which case the client should get this error instead of the reply.
         Raises CommandError if the client's user loses permission to make the change.
         """
 
 
 class SingleGroup:
-    """The `OtherShards` of a server without the sharding feature."""
+    """The `OtherShards` implementation for an unsharded server. It never redirects to another shard."""
 
     awaits_first_copy = False
 

@@ -56,7 +56,7 @@ class SubscribersReceipt(msgspec.Struct, array_like=True, tag=5):
 
 @dataclass(slots=True)
 class _Sent:
-    """The state of the reports sent to one peer."""
+    """Tracks which subscriber counts were sent to one peer, and which have yet to be sent."""
 
     #: The number of the last report.
     seq: int
@@ -69,7 +69,7 @@ class _Sent:
 
 @dataclass(slots=True)
 class _Received:
-    """The last report that was accepted from one peer."""
+    """The sequence number and age of the last subscriber report that was accepted from one peer."""
 
     seq: int
     age_seconds: int = 0
@@ -81,7 +81,10 @@ class PeerSubscribers:
     def __init__(
         self, own: Subscriptions, links: Transport, loop: Loop, clock: Clock, bytes_max: int
     ) -> None:
-        """Set up the exchange. `bytes_max` limits the total memory for the peers' subscriptions."""
+        """Prepare to report this node's subscriptions, `own`, to its peers, and to receive theirs.
+
+        `bytes_max` limits the total memory for the peers' subscriptions.
+        """
         self._own = own
         self._links = links
         self._loop = loop

@@ -221,7 +221,7 @@ class PushBuffer:
 class PubSub:
     """Publishes and delivers the pub/sub messages of one node. Implements `PubSubView` and `Subscribers`.
 
-    Commands only queue work: they never call a client.
+    Publishing only queues a message. It is written to the subscribers in a later event loop iteration.
     """
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
@@ -270,14 +270,15 @@ class PubSub:
     ) -> None:
         """Set up pub/sub. `push_buffers` has each client's buffer of outgoing messages, by client id.
 
-        The Sentinel ports share this dict, although they have their own channels.
+        `subscribed_bytes_max` limits the memory used by subscriptions.
         """
         self._links = links
         self._loop = loop
         self._clock = clock
         self.subscriptions = Subscriptions(subscribed_bytes_max)
         self.peers = PeerSubscribers(self.subscriptions, links, loop, clock, subscribed_bytes_max)
-        #: The push buffer of each connected client, by client id.
+        #: The push buffer of each connected client, by client id. The Sentinel ports share this dict,
+        #: although they have their own channels.
         self.push_buffers = push_buffers
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
@@ -320,11 +321,17 @@ class PubSub:
         self.add_frame_handler(SubscribersReceipt, self.peers.on_receipt)
 
     def add_publish_listener(self, listener: Callable[[Iterable[list[bytes]]], None]) -> None:
-        """Register a function that gets each batch of published [channel, message] pairs for other shards."""
+        """Call `listener` with each batch of [channel, message] pairs that is published on this node.
+
+        Sharding uses this to forward the messages to other shards.
+        """
         self._publish_listeners.append(listener)
 
     def add_frame_handler(self, frame_type: type, handler: Callable[[int, Any], None]) -> None:
-        """Call `handler` with the sender and each peer frame of this type, a Struct with a unique tag."""
+        """Call `handler(sender id, message)` for each peer message of the class `frame_type`.
+
+        `frame_type` must be a msgspec Struct with a unique tag.
+        """
         self._handlers[frame_type] = handler
         frame_types: Any = reduce(or_, self._handlers, Broadcast)
         self._decoder = msgspec.msgpack.Decoder(frame_types)
@@ -336,10 +343,10 @@ class PubSub:
         self.push_buffers[push_buffer.session.client_id] = push_buffer
 
     def maybe_admit(self, push_buffer: PushBuffer) -> bool:
-        """Return True if a client may publish one message now. Otherwise it must retry later.
+        """Return True if the client of `push_buffer` may publish now, or False if it must retry later.
 
-        While the queues are long, a client waits for the messages that were queued when it first asked.
-        If it waited for short queues, a busy publisher could starve it.
+        While deliveries are backed up, a client waits only for the messages that were queued before its
+        first attempt, so a busy publisher cannot starve it.
         """
         if self._postponed or self._events or self._costs[_CLIENT] > _ROUND_COST:
             if push_buffer.ticket is None:
@@ -368,10 +375,10 @@ class PubSub:
         later: LateReply | None = None,
         all_nodes: bool = False,
     ) -> None:
-        """Queue a message that a committed log entry published, for the subscribers of all nodes.
+        """Queue a message from a committed write, such as a script, for the subscribers of all nodes.
 
-        It may be sent later, because a script can publish very many. `later` gets the number of receivers on
-        this node, or with `all_nodes` in the whole Raft group.
+        `is_shard` is True for SPUBLISH. `later`, if given, is the pending PUBLISH reply. It gets the number
+        of receivers on this node, or with `all_nodes` in the whole Raft group.
         """
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
@@ -385,10 +392,10 @@ class PubSub:
             self._publish_postponed()
 
     def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
-        """Forward `count`, the number of a message's receivers, to the pending PUBLISH reply `later`.
+        """Complete the pending PUBLISH reply `later` with `count`, the number of receivers.
 
-        `count` may itself still wait for other nodes. It is never forwarded during this call, because the
-        client may not have registered its callback with `later` yet.
+        If `count` is itself pending, this happens once it is known. It never happens before this method
+        returns, so the client has time to register its callback.
         """
 
         def give(reply: Reply) -> None:
@@ -489,9 +496,11 @@ class PubSub:
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
         """Count the distinct subscribed patterns across all nodes, for PUBSUB NUMPAT.
 
-        Several nodes may have the same pattern, so their counts can't be added. Instead, each peer confirms
-        the checksum of the patterns that it has reported. It lists them only if its reports are stale.
+        With `may_wait`, the peers are queried, so the result may be a `LateReply`. Otherwise the count is
+        based on their last reports.
         """
+        # Several nodes may have the same pattern, so their counts can't be added. Instead, each peer
+        # confirms the checksum of the patterns that it has reported, and lists them only if that is stale.
         count = len(self.peers.patterns)
         if not may_wait:
             return count
@@ -694,11 +703,14 @@ class PubSub:
             listener(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
 
     def _is_oldest_complete(self) -> bool:
-        """True if the oldest pending broadcast waits for no more receipts, so its replies can be sent."""
+        """True if the oldest pending broadcast no longer waits for any peer's response.
+
+        The PUBLISH and PUBSUB commands in it can then be answered.
+        """
         return bool(self._pending) and not self._pending[0].missing_count
 
     def on_frame(self, sender: int, body: bytes) -> None:
-        """Handle a peer's broadcast, report or receipt. Raises ProtocolError."""
+        """Decode and handle a pub/sub message from the peer `sender`. Raises ProtocolError if malformed."""
         try:
             frame = self._decoder.decode(body)
         except (msgspec.DecodeError, RecursionError) as error:
@@ -729,7 +741,10 @@ class PubSub:
             self._incoming_bytes += size_bytes
 
     def _execute_incoming(self) -> None:
-        """Run the next queued pub/sub request from a peer. Send a receipt once its broadcast is complete."""
+        """Run the next PUBLISH or PUBSUB request from the oldest batch that a peer has sent.
+
+        After the batch's last request, send the results back if the peer asked for them.
+        """
         sender, requests, receipt, size_bytes = self._incoming[0]
         if requests:
             receipt.tallies.append(self._execute(*requests[len(receipt.tallies)], _PEER))

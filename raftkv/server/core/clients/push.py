@@ -71,9 +71,10 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
 
 
 def cached_keys(tracker: Tracker, requests: Requests) -> tuple[list[bytes], bool]:
-    """Return the keys that the client may cache once it has the replies to a batch or transaction.
+    """Return (keys, has_script) for the `requests` of a client with CLIENT TRACKING.
 
-    Also return True if the requests have a script, whose reads add further keys.
+    `keys` are the keys that the client may cache from the replies. `has_script` is True if a request runs a
+    script, which may read further keys that must be tracked.
     """
     options = tracker.options
     has_caching = tracker.has_caching

@@ -41,7 +41,8 @@ class ReplyQueue:
         self._session = session
         self._count_error = count_error
         self._reply_bytes_max = int(session.node.settings.config.reply_bytes_max)
-        #: Replies of the latest requests, which are not encoded yet. Callers may append to it.
+        #: Replies of the latest requests, which are not encoded yet. Callers may append to it, but must use
+        #: `answer` for a reply that may be an error with `is_outage`.
         self.answers: list[Reply] = []
         #: The sequence numbers whose replies are suppressed (redis CLIENT REPLY), or None.
         self.silent: range | None = None
@@ -109,17 +110,20 @@ class ReplyQueue:
         return self.silent is not None and self.next_seq + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
-        """Queue an immediate reply to the next request.
+        """Queue `reply` for the next request, which was answered without waiting.
 
-        On the standalone port, an error with `is_outage` closes the session, so no later request starts. Only
-        replies that can't be such an error may be appended to `answers` directly.
+        On the standalone port, an error that reports a cluster outage is not sent. The connection is closed
+        instead, and no later request starts.
         """
         if type(reply) is Error and reply.is_outage and self._session.hides_outages:
             self.cut_at(self.next_seq)
         self.answers.append(reply)
 
     def cut_at(self, seq: int) -> None:
-        """Close the session, and drop the replies from sequence number `seq` onward that are not ready."""
+        """Close the connection after the replies that precede the request with the sequence number `seq`.
+
+        Later replies are dropped, unless they are already encoded and ready to send.
+        """
         self._end = min(self._end, seq)
         self._session.close()
 
@@ -217,7 +221,10 @@ class ReplyQueue:
         self.silent = range(own, ends[mode]) or None
 
     def encode_answers(self) -> None:
-        """Encode the immediate replies collected so far, before HELLO can change the protocol version."""
+        """Encode the replies collected in `answers` with the current RESP version, and queue them.
+
+        Call this before a command such as HELLO changes the version.
+        """
         if self.answers:
             answers = self.answers
             self.answers = []

@@ -84,7 +84,10 @@ class RequestQueue:
         return max(0, self.parser.missing_bytes - self.unparsed_bytes)
 
     def fail(self, reply: Error) -> None:
-        """Drop the requests that have not started, and all later input. One `reply` answers them all."""
+        """Drop the requests that have not started, and ignore all later input.
+
+        The client gets the error `reply` once, in place of all their replies.
+        """
         self.end()
         self.parser.fail(CommandError(reply))
         self._has_failed = True
@@ -100,7 +103,10 @@ class RequestQueue:
             self._unparsed_args_count += data.count(b"$")
 
     def parse(self, data: bytes) -> tuple[list[list[bytes]], int]:
-        """Return the requests that a chunk completes, and an upper bound on their size, or 0 if unknown."""
+        """Parse received bytes, and return (complete requests, size).
+
+        The size is an upper bound on the requests' serialized bytes, or 0 if no bound is known.
+        """
         parser = self.parser
         size_bytes = len(data)
         was_between = parser.is_between
@@ -137,12 +143,15 @@ class RequestQueue:
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self) -> None:
-        """Recompute the memory estimate from the waiting requests. Skipped if there are too many."""
+        """Replace the estimated memory of the parsed, queued requests with their measured size.
+
+        Does nothing if there are too many requests to measure quickly.
+        """
         if len(self.backlog) <= _MEASURED_REQUESTS_MAX:
             self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 
     def count_also(self, size_bytes: int) -> None:
-        """Add `size_bytes` to the memory estimate of the running request, as for the commands of an EXEC."""
+        """Count `size_bytes` more as held by the running request, such as the queued commands of EXEC."""
         self._parsed_memory_bytes += size_bytes
 
     def put_back(self, requests: list[list[bytes]]) -> None:

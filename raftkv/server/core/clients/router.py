@@ -33,7 +33,7 @@ _TIGHT_QUEUE_BYTES: Final = 2 << 20
 
 
 class ClusterTimer:
-    """Measures how long a client's requests have been waiting for the cluster."""
+    """Measures how long a client's requests have waited for a leader or for space in the write queue."""
 
     __slots__ = ("_context", "since_ns")
 
@@ -66,7 +66,7 @@ class ClusterTimer:
 
 
 class RoutedClient(ReplySink, Protocol):
-    """The part of `Client` that its `Router` uses. `Client` documents the fields."""
+    """The interface that a `Router` needs from its `Client`: reply delivery, and two flags for reads."""
 
     is_confirmed: bool
     was_read_cut: bool
@@ -107,7 +107,10 @@ class Router:
     # -- reads ------------------------------------------------------------------------------
 
     def read(self, specs: Specs, requests: list[list[bytes]], is_followed: bool = False) -> Started:
-        """Submit a batch of reads. `is_followed` is True if another kind of request waits behind them."""
+        """Submit a batch of reads. Return (number of requests started, what to wait for or None).
+
+        `is_followed` is True if more pipelined requests follow this batch.
+        """
         replies = self._replies
         if self.queued_seq >= 0:
             if replies.is_pending(self.queued_seq):
@@ -131,15 +134,17 @@ class Router:
         return count, FOR_READ
 
     def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> Started:
-        """Add reads that follow a client's unanswered writes to the write queue, or let the reads wait.
+        """Send reads that follow a client's unanswered writes to the leader, through the write queue.
 
-        The leader runs queued reads in order with the writes, so the client's later writes can start
-        immediately. This node can't run such reads itself, because one log entry may hold both earlier and
-        later writes.
+        The leader runs them in order with the writes, so the rest of the pipeline need not wait.
+        `is_followed` is True if more requests follow these reads.
 
-        A long run of reads at the end of a pipeline blocks nothing, so it waits for the earlier replies. The
-        reads then run only as fast as the client consumes their replies, which stay out of the log.
+        Return (number of reads queued, what to wait for or None). Reads that are not queued wait for the
+        earlier replies.
         """
+        # This node can't run such reads itself, because one log entry may hold both earlier and later
+        # writes. A long run of reads at the end of a pipeline blocks nothing, so it waits. It then runs only
+        # as fast as the client consumes the replies, which stay out of the log.
         session = self._session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
@@ -172,14 +177,13 @@ class Router:
     # -- messages ---------------------------------------------------------------------------
 
     def queue_message(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Queue a PUBLISH behind the client's pending writes, or wait until these are answered.
+        """Add a PUBLISH to the write queue so that it takes effect after the client's pending writes.
 
-        Queueing lets later writes start immediately. The leader only hands the message back, in order with
-        the messages of scripts. This node sends it and counts the receivers once the entry is stored.
-
-        All keyspace events of an entry precede its messages, so PUBLISH waits if writes generate events.
-        Otherwise the events of later writes would overtake it.
+        This node sends the message once the log entry is committed and applied. Return (1, None) if the
+        PUBLISH was queued, or (0, what to wait for) if it must be retried.
         """
+        # Queueing lets later writes start immediately. However, all keyspace events of an entry precede its
+        # messages, so PUBLISH waits if writes generate events. Those of later writes would overtake it.
         session = self._session
         size_bytes = size_of([args])
         # K and E only choose channels, and x and e report expiry and eviction. Other letters count.
@@ -195,7 +199,10 @@ class Router:
     # -- writes -----------------------------------------------------------------------------
 
     def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
-        """Submit a batch of writes. `size_bytes` is an upper bound on their size; see `size_of`."""
+        """Submit a batch of writes. Return (number of requests started, what to wait for or None).
+
+        `size_bytes` is an upper bound on the serialized size of `requests`.
+        """
         context = self._context
         if not (self._group.core.is_serving or context.takes_writes(forwards=self._session.is_standalone)):
             return self._redirect(requests)
@@ -281,12 +288,18 @@ class Router:
         return len(requests), None
 
     def _must_refuse(self) -> bool:
-        """True if the client can be redirected, or has waited long enough for a leader."""
+        """True if a request should get MOVED or an error now, instead of waiting for a leader.
+
+        This is the case if the client can be redirected, or has already waited for `leader_wait_ms`.
+        """
         is_elsewhere = not self._session.is_standalone and self._context.other_leader() is not None
         return is_elsewhere or self._timer.has_waited(self._context.config.leader_wait_ms)
 
     def refusal_of(self, args: list[bytes]) -> Error:
-        """Return the error for a request that this node has not run: MOVED if possible, else the reason."""
+        """Return the error for a request that this node could not run.
+
+        This is MOVED if the client can be redirected, or else an error such as "no leader available".
+        """
         context = self._context
         spec = context.executor.commands.find(args)  # this table includes the internal EXEC command
         return (

@@ -65,11 +65,12 @@ async def wait_until(
 ) -> _Result:
     """Block the client of the calling handler until `poll` returns a result other than None, and return that.
 
-    `poll` is called immediately, and then at each trigger. Its exceptions reach the caller.
+    `poll` is called immediately, and again whenever `trigger` fires, by default on every timer tick. Its
+    exceptions reach the caller.
 
     Raises TimeoutError after `timeout_ms` (0 means no timeout), after CLIENT UNBLOCK, when the connection is
-    half-closed, and immediately inside a transaction. There is no final call to `poll` in these cases,
-    because it could start a change. Raises CommandError after CLIENT UNBLOCK with ERROR.
+    half-closed, and immediately inside a transaction. `poll` may have side effects, so it is not called a
+    last time in these cases. Raises CommandError after CLIENT UNBLOCK with ERROR.
     """
     task = await current_task()
     return await task.block_until(poll, timeout_ms, trigger)
@@ -78,7 +79,8 @@ async def wait_until(
 async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], timeout_ms: int) -> _Result:
     """Call `begin` with a callback, and block the client until the callback gets a result. Return the result.
 
-    The result must not be None. Raises TimeoutError and CommandError as `wait_until` does.
+    The result must not be None. Raises TimeoutError after `timeout_ms` (0: never) or if the wait is cut
+    short, and CommandError after CLIENT UNBLOCK with ERROR.
     """
     task = await current_task()
     result: _Result | None = None
@@ -113,7 +115,7 @@ class Task:
         """Create a client's task driver. `answer` is called with the reply when a task ends.
 
         `on_step` is called after each `resume`: with the task's next `Wait`, or with None if it has ended.
-        `is_confirmed` returns `Client.is_confirmed`.
+        `is_confirmed` returns True if a read can reuse the leadership check of an earlier pipelined read.
         """
         self.context = context
         self.session = session
@@ -178,7 +180,10 @@ class Task:
         return None
 
     def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """Limit later permission checks to this request. EXEC calls this for each LOCAL command."""
+        """Make this request the only one that is rechecked if the user's ACL changes while the task runs.
+
+        EXEC calls this before each node-local command, because the other commands have already run.
+        """
         self.requests = [(spec, args)]
 
     def end(self) -> None:
@@ -277,7 +282,10 @@ class Task:
         return reply
 
     async def run_local(self, spec: CommandSpec, args: list[bytes]) -> Any:
-        """Run a LOCAL command. CONFIG SET first sends its replicated part through the log."""
+        """Run a node-local command, and return its handler's result.
+
+        For CONFIG SET, any cluster-wide settings are first committed through the Raft log.
+        """
         lag = None
         if "changes_config" in spec.traits and (change := replicated_change(self.session, args)):
             reply, lag = await self.context.other_shards.change_shared(self, change)
@@ -348,7 +356,8 @@ class Task:
     ) -> _Result:
         """Block the client until `poll` returns a result other than None, and return the result.
 
-        Raises TimeoutError and CommandError. `wait_until` describes the arguments and the exceptions.
+        `poll` is called immediately, and again whenever `trigger` fires. Raises TimeoutError after
+        `timeout_ms` (0: never) or if the wait is cut short, and CommandError after CLIENT UNBLOCK with ERROR.
         """
         if not self._may_block:
             raise TimeoutError

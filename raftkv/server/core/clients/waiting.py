@@ -178,7 +178,7 @@ class BlockingCommands:
                 self.unblock(client_id)
 
     def check_replicas(self) -> None:
-        """Check the clients whose last write has reached enough replicas."""
+        """Wake the clients blocked in WAIT whose last write has now reached enough replicas."""
         if self._needs:
             self.check(self._reached_now())
 
@@ -189,7 +189,10 @@ class BlockingCommands:
                 waiting.on_check()
 
     def _reached_now(self) -> list[int]:
-        """Return the clients whose replicas have reached the required index since the last check."""
+        """Return the ids of the clients in WAIT whose write has reached enough replicas since the last call.
+
+        If the number of replicas has changed, return all clients that wait for replicas.
+        """
         before = self._reached
         reached = sorted(self._match_indexes(), reverse=True)
         self._reached = reached
@@ -221,7 +224,7 @@ class Pause:
         return len(self._client_ids)
 
     def add(self, client_id: int) -> None:
-        """Count a client whose next request has to wait."""
+        """Record that a client is blocked by the pause so that INFO counts it."""
         self._client_ids.add(client_id)
 
     def forget(self, client_id: int) -> None:

@@ -58,11 +58,9 @@ class SmallestNode:
 
 
 def node_sizes(memory: int) -> dict[str, int]:
-    """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`.
-
-    The budget for requests and replies fits the largest write that this much memory can ever allow, so stored
-    values remain readable after `bulk_bytes_max` is lowered.
-    """
+    """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`."""
+    # The budget for requests and replies is sized for the highest possible `bulk_bytes_max`, not the current
+    # one, so large stored values remain readable after the setting is lowered.
     in_flight_bytes = min(memory * 3 // 8, (memory - _FIXED_BYTES) // 2)
     return {
         "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),

@@ -243,8 +243,9 @@ class ServerSettings(RuntimeSettings):
     ) -> tuple[ServerConfig, dict[str, str], dict[str, object]]:
         """Merge the startup settings, the replicated settings `stored`, and this node's overrides.
 
-        Return the merged settings, the reason for each ignored replicated value, and the remaining overrides.
-        An override is cleared if its setting is named in `written`, or has a new replicated value.
+        Return (merged settings, reason by name for each ignored replicated value, remaining overrides).
+        An override is dropped if its replicated value has changed, or if it is named in `written`, the
+        settings that were just set or reset cluster-wide.
         """
         if self._start.ignore_cluster_settings:
             config = self._start_in(stored)
@@ -291,7 +292,10 @@ class ServerSettings(RuntimeSettings):
         return config, ignored
 
     def _start_in(self, stored: Mapping[str, str]) -> ServerConfig:
-        """Return the startup settings, with size limits that fit the smallest node recorded in `stored`."""
+        """Return the startup settings, with value size limits that fit the node with the least memory.
+
+        That node is looked up in the replicated settings `stored`.
+        """
         smallest = _smallest_in(stored)
         return replace(self._start, smallest_memory=smallest.memory) if smallest else self._start
 
@@ -389,8 +393,8 @@ def is_storable(name: str) -> bool:
 def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
     """Parse the alternating names and values of a CONFIG SET into values by field name in `ServerConfig`.
 
-    Like Redis, this checks all names before any value. A percentage refers to `memory_bytes`.
-    Raises SettingRefused.
+    A percentage, as for `maxmemory-clients`, is relative to `memory_bytes`. Raises SettingRefused for an
+    invalid name or value. Like Redis, this checks all names before any value.
     """
     pairs = list(zip(words[::2], words[1::2], strict=True))
     seen: set[str] = set()
@@ -461,9 +465,9 @@ def _policy_of(word: str) -> str:
 
 
 def _tuning_name(given: str) -> str:
-    """Return the name in `TUNING` of a Redis parameter that has no effect here, or "" for any other.
+    """Return the canonical name of `given` if it is a Redis parameter that raftkv accepts but ignores.
 
-    `given` may be an older alias, such as `hash-max-ziplist-entries`.
+    Return "" for any other parameter. `given` may be an older alias, such as `hash-max-ziplist-entries`.
     """
     name = LEGACY_NAMES.get(given.lower(), given.lower())
     return name if name in TUNING else ""
@@ -510,9 +514,10 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
 
 
 def _output_limits(value: str) -> dict[str, object]:
-    """Parse one or more `<class> <hard> <soft> <seconds>` (redis setConfigOcl).
+    """Parse a `client-output-buffer-limit` value into values by field name in `ServerConfig`.
 
-    Only the class `normal` has an effect. There are no replicas, and subscribers have fixed limits.
+    `value` has groups of `<class> <hard> <soft> <seconds>`. Classes other than `normal` are validated but
+    ignored. Raises SettingRefused if the value is invalid.
     """
     words = value.split(" ") if value else []
     if len(words) % 4:

@@ -29,17 +29,20 @@ class ServerSecrets(Secrets):
         self._prepared: tuple[ServerConfig, Certificates] | None = None
 
     def with_password(self, config: ServerConfig) -> ServerConfig:
-        """Return the settings with the lines of `requirepass_file` as `requirepass` and `extra_passwords`."""
+        """Return `config` with the passwords that were read from `requirepass_file`, if any.
+
+        The first becomes `requirepass`, and the rest become `extra_passwords`.
+        """
         passwords = self._contents.passwords
         return (
             replace(config, requirepass=passwords[0], extra_passwords=passwords[1:]) if passwords else config
         )
 
     def follow(self, settings: ServerSettings) -> None:
-        """Connect this object to the running server's `settings`.
+        """Keep these secrets and the running server's `settings` in sync from now on.
 
-        From now on, a new password in `requirepass_file` is passed to `settings`. Certificates that
-        `prepare_tls` has loaded take effect when their CONFIG SET does.
+        A new password in `requirepass_file` updates `settings`, and a CONFIG SET of TLS settings replaces
+        the certificates in use.
         """
         self._settings = settings
         settings.watchers.append(self._adopt)

@@ -73,7 +73,7 @@ _DERIVED = Derived()
 
 
 class EventClasses(Kind):
-    """Validates `notify-keyspace-events`. The class `a` is ignored, because arrays are not supported."""
+    """Validates the letters of `notify-keyspace-events`. `a` (array events) is accepted but ignored."""
 
     def __init__(self) -> None:
         super().__init__("a combination of Ag$lshzxeKEtdnoca")

@@ -176,9 +176,9 @@ def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
 
 
 def foreign_variables(environ: Mapping[str, str]) -> list[str]:
-    """Return the names of the user's own variables that start with RAFTKV_, such as RAFTKV_VERSION.
+    """Return the names of the RAFTKV_* environment variables that raftkv ignores, such as RAFTKV_VERSION.
 
-    Names that resemble a setting are excluded, because they are probably typos and must fail startup.
+    Names that resemble a setting are not returned, because they are probably typos and must fail startup.
     """
     keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, *_REDIS_NAMES.values()]
     known = {SECRET_VARIABLE, *TOOL_VARIABLES, *kubernetes_variables(environ)}

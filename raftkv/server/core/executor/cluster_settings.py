@@ -71,9 +71,9 @@ def _change(settings: ServerSettings, keyspace: Keyspace, texts: Mapping[bytes, 
     """Store cluster-wide settings. Return OK, or an error if the resulting settings are invalid.
 
     `texts` maps each name to its new value, or to None for a reset. The value of `requirepass` is the
-    password's digest. The client's node has checked the values, but only the leader knows all earlier
-    changes.
+    password's digest.
     """
+    # The client's node has checked the values, but only the leader knows all earlier changes.
     rows = {SETTINGS_FIRST + name: text for name, text in texts.items() if name != b"requirepass"}
     before = _read_all(keyspace)
     after = {name: text for name, text in before.items() if _row_key_of(name) not in rows}

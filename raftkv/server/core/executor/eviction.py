@@ -71,11 +71,9 @@ class Eviction:
 
     @property
     def _is_exhausted(self) -> bool:
-        """True if all keys were scanned without freeing enough space, and no eviction candidate is left.
-
-        Evicting some key does not count as progress: each ONCE command can add one evictable key, and also
-        its saved reply, which must not be evicted.
-        """
+        """True if all keys were scanned without freeing enough space, and no eviction candidate is left."""
+        # Evicting some key does not count as progress: each ONCE command can add one evictable key, and also
+        # its saved reply, which must not be evicted.
         return not self._pool and self._rows_count is not None and self._fruitless_count >= self._rows_count
 
     @property
@@ -250,7 +248,7 @@ class Eviction:
         self._rows_count = rows_count
 
     def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:
-        """Return the row key and content of a key's main row, given the key's row in the expiry index."""
+        """Look up the key that an expiry index row refers to, and return (row key, content) of its row."""
         _, physical_db, key = layout.expiry_of(expires_row_key)
         row_key = layout.key_row(physical_db, key)
         row = self._keyspace.rows.get(row_key)

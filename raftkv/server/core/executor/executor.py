@@ -194,7 +194,7 @@ class Executor:
     def log_time_ms(self) -> int:
         """Cluster time: the timestamp of the last applied entry, in Unix milliseconds. It drives key expiry.
 
-        Only a clock reset moves it backward; see `LogClock`.
+        It never decreases, unless the cluster's clock is reset; see `LogClock`.
         """
         return self.applied.log_time_ms
 
@@ -343,11 +343,13 @@ class Executor:
         return changes, size_bytes
 
     def maybe_discard_entry(self, changes: Changes) -> bool:
-        """Discard the entry that was just built if it has no effect. Return True if it was discarded.
+        """Discard the log entry that was just built if it has no effect. Return True if it was discarded.
 
-        While expired data remains, even the entry's timestamp is an effect. A script may have seen a key as
-        expired without deleting it, and the key would reappear under a new leader whose clock is behind.
+        An entry without changes is still kept while cleanup is pending, such as the deletion of expired
+        keys.
         """
+        # While expired data remains, even the entry's timestamp is an effect. A script may have seen a key
+        # as expired without deleting it, and the key would reappear under a leader whose clock is behind.
         keyspace = self._open_uncommitted()
         has_rows = changes.puts or changes.deltas or changes.ranges
         has_notifications = changes.events or changes.set_and_removed or changes.has_cleared
@@ -359,7 +361,7 @@ class Executor:
         return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
-        """Return (database, key) for each key that the latest entry has set and that has listeners."""
+        """Return (database, key) for each key that the latest entry set and that clients may wait on."""
         layer = self._overlay.pending.below
         assert isinstance(layer, Layer), "expected an entry that is not stored yet"
         by_key = self.listeners.by_key
@@ -371,7 +373,10 @@ class Executor:
         ]
 
     def peek_uncommitted(self, db: int) -> Keyspace:
-        """Return the leader's uncommitted state, with `db` selected. No reply may be computed from it."""
+        """Return the leader's keyspace including uncommitted writes, with the database `db` selected.
+
+        Use it only for hints. Its data must not reach a client, because the writes may never commit.
+        """
         keyspace = self._open_uncommitted()
         keyspace.is_writing = False
         keyspace.enter(UNLIMITED)
@@ -585,8 +590,8 @@ class Executor:
     def read_with(self, read: ReadFunction, *, db: int, clock_ms: int) -> Reply | Sliced:
         """Call the function `read` with the keyspace of committed data, and return its reply.
 
-        The function may call `read_transaction` and `read_script`. Most of its exceptions become error
-        replies. Raises ExpiryPending and RowStoreFailure.
+        Most exceptions from `read` become error replies. Raises ExpiryPending if a key has expired by the
+        reader's clock, `clock_ms`, but not yet by cluster time. Raises RowStoreFailure if the disk fails.
         """
         keyspace = self.begin_read(db, clock_ms)
         try:
@@ -605,7 +610,8 @@ class Executor:
     def read_transaction(self, transaction: Transaction) -> Reply:
         """Run a read-only transaction, and return its reply.
 
-        Only a function passed to `read_with` may call this. Raises ExpiryPending and LimitExceeded.
+        Only a function passed to `read_with` may call this. Raises ExpiryPending if it reads a key whose
+        expiry is not committed yet, and LimitExceeded at a time or size limit.
         """
         return self._make_reader().read_transaction(transaction)
 
@@ -614,10 +620,11 @@ class Executor:
     ) -> Reply:
         """Run a read-only script command such as EVAL_RO, and return its reply in a one-item list.
 
-        Return None if the script is new, and must be stored through the log. Only a function passed to
-        `read_with` may call this. `read_keys` collects the keys that the script reads.
+        Return None, without running the script, if its source must first be replicated. Only a function
+        passed to `read_with` may call this. `read_keys` collects the keys that the script reads.
 
-        Raises ExpiryPending and LimitExceeded.
+        Raises ExpiryPending if it reads a key whose expiry is not committed yet, and LimitExceeded at a time
+        or size limit.
         """
         replies: list[Reply] | None = None
         try:
@@ -664,7 +671,7 @@ def _remove_expired_fields(keyspace: Keyspace, count: int) -> None:
 
 
 def _compared_rows(layer: Layer, first: bytes) -> Rows:
-    """Return a view of the rows from `first` on that must be equal on all replicas."""
+    """Return the (row key, content) pairs that the replica checksum covers, from the row key `first` on."""
     keys = CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW
     beside = [(key, row) for key in keys if key >= first and (row := layer.get(key))]
     return chain(beside, layer.scan(max(first, layout.DATA_FIRST), None))

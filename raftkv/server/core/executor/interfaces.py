@@ -106,14 +106,17 @@ class RunsScripts(Protocol):
     ) -> Reply:
         """Run a script command in the selected database. Roll back its writes if the script is aborted.
 
-        Raises LimitExceeded, ExpiryPending and RowStoreFailure.
+        Raises LimitExceeded at the request's time or size limit, ExpiryPending if it reads a key whose expiry
+        is not committed yet, and RowStoreFailure if the disk fails.
         """
 
     def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:
         """Run a read-only script command on the committed data. Return its reply in a one-item list.
 
-        Return None if the script is new, and has to be stored through the log. Raises LimitExceeded,
-        ExpiryPending and RowStoreFailure.
+        Return None, without running the script, if its source must first be replicated.
+
+        Raises LimitExceeded at a time or size limit, ExpiryPending if it reads a key whose expiry is not
+        committed yet, and RowStoreFailure if the disk fails.
         """
 
 
@@ -123,7 +126,8 @@ class Scripting(Protocol):
     def make_runner(self, environment: ScriptEnvironment, /) -> RunsScripts:
         """Return an object that runs script commands on the keyspace of `environment`.
 
-        The runner caches which scripts are stored, so discard it after undoing a request.
+        Discard the object after rolling back a request, because it may have cached a script that the
+        request had loaded.
         """
 
     @property
@@ -131,7 +135,10 @@ class Scripting(Protocol):
         """A function that raises ScriptAborted if the running script has exceeded its time limit."""
 
     def on_queue_empty(self) -> None:
-        """Record that the leader's write queue is empty, so scripts that timed out may run again."""
+        """Notify the scripting feature that the leader has no more queued writes.
+
+        Scripts that were being rejected because they had timed out may then run again.
+        """
 
 
 class _NoScripting:

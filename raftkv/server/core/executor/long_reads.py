@@ -75,7 +75,7 @@ class LongReads:
         self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
-        """Return the number of reads for which `run` has work."""
+        """Return the number of reads that are ready to continue, plus the queued reads if one may start."""
         if self._queued and len(self._begun) < _BEGUN_MAX:
             return len(self._runnable) + len(self._queued)
         return len(self._runnable)
@@ -102,7 +102,10 @@ class LongReads:
         self._runnable.append(read)
 
     def enqueue(self, sink: ReplySink, begin: Callable[[], None]) -> None:
-        """Queue a read, and call `begin` when it may run. Until then, it must hold no data or snapshot."""
+        """Queue a slow read for the client `sink`. `begin` is called to start it once there is capacity.
+
+        To save memory, the caller must not hold a snapshot or a partial result while the read is queued.
+        """
         self._queued[sink.session.client_id] = sink, begin
 
     def forget(self, client_id: int) -> None:

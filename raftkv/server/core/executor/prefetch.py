@@ -100,7 +100,8 @@ class _RowsInMemory:
 class Prefetcher:
     """Predicts which rows commands will read from disk so that the `Loader` can load them in advance.
 
-    Each prediction is a `Search`: an iterator of row keys, which continues once the last row is loaded.
+    Each prediction is an iterator of row keys. The caller must load each row before it asks for the next,
+    because one row may determine which row is needed next.
     """
 
     def __init__(

@@ -120,10 +120,10 @@ class ReadRunner:
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
-        """Look up the keys of the reads `alike` in one call. They share command, database and protocol.
+        """Run the reads `alike` with one lookup. `bulk` is their common (command, database, RESP version).
 
-        Return the encoded replies of each read. An item is None if that read's requests must run one by one
-        instead, for example because the replies are long.
+        Return one item per read: its encoded replies, or None if its requests must run one by one instead,
+        for example because the replies are large.
         """
         if self._budget.is_tight:  # even short replies need a memory grant
             return repeat(None)
@@ -198,9 +198,10 @@ class ReadRunner:
         sink.resolve(read.first_seq, replies)
 
     def _maybe_keep(self, read: WaitingRead, size_bytes: int, position: int) -> bool:
-        """Return True if the budget has room for the reply to the request at `position` in `read`.
+        """Request `size_bytes` of memory for the reply to request number `position` in the batch `read`.
 
-        Otherwise the caller must drop the reply. If `position` is 0, the read is retried once memory is free.
+        Return True if granted. Otherwise the caller must drop the reply. If that was the batch's first
+        request, the batch is retried automatically once memory is free.
         """
         if read.has_memory and not position:
             return True
@@ -208,9 +209,10 @@ class ReadRunner:
         return self._budget.maybe_grant_reply(read.sink.session.client_id, size_bytes, retry)
 
     def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
-        """Schedule `sliced`, the unfinished request at `position` in `read`. Return True if it was admitted.
+        """Start the slow read `sliced`, such as KEYS, which is request number `position` in the batch `read`.
 
-        Otherwise the caller must drop `sliced`. If `position` is 0, the read is queued and retried later.
+        Return False if too many slow reads are running, in which case the caller must drop `sliced`. If that
+        was the batch's first request, the batch is retried automatically later.
         """
         if self._long_reads.may_begin or (read.may_be_long and not position):
             self._long_reads.begin(sliced, read.sink, read.first_seq + position)
@@ -220,7 +222,10 @@ class ReadRunner:
         return False
 
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
-        """Retry a read without a new leadership check, since any later state is also recent enough."""
+        """Resubmit a delayed read. Its earlier leadership check is still valid, and is not repeated.
+
+        `has_memory` is True if it was waiting for reply memory, and False if for other slow reads to finish.
+        """
         read.has_memory = has_memory
         read.may_be_long = not has_memory
         read.avoids_bulk = True
@@ -235,7 +240,8 @@ class ReadRunner:
     ) -> Reply | Sliced:
         """Run one read request and return its reply, or reuse the reply to an identical request.
 
-        Arrays and maps are returned encoded so that the caller knows their size. Raises ExpiryPending.
+        Arrays and maps are returned encoded so that the caller knows their size. Raises ExpiryPending if a
+        key has expired by `clock_ms`, but not yet by cluster time.
         """
         is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()

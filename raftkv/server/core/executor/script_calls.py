@@ -26,14 +26,14 @@ ScriptCall = tuple[int, list[bytes]]
 
 
 class ReadKeys:
-    """Collects the keys that the scripts of one tracked request read."""
+    """Collects the keys that a request's scripts read, for a client that has CLIENT TRACKING on."""
 
     def __init__(self) -> None:
         self._keys: set[bytes] = set()
         self._size_bytes = 0
 
     def add(self, keys: list[bytes]) -> int:
-        """Add the keys of one call, and return the additional memory used, in bytes."""
+        """Record the keys that one command of a script read. Return the additional memory used, in bytes."""
         new = [key for key in keys if key not in self._keys]
         new_bytes = memory_of(new)
         self._size_bytes += new_bytes
@@ -43,7 +43,7 @@ class ReadKeys:
         return new_bytes
 
     def listed(self) -> list[bytes] | None:
-        """Return the keys, or None if there were too many."""
+        """Return the keys that the scripts read, sorted, or None if there were too many to record."""
         return None if self._size_bytes > _READ_BYTES_MAX else sorted(self._keys)
 
 

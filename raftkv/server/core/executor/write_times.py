@@ -81,7 +81,10 @@ class WriteTimes:
         self._statistics.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
     def _log_forwarded(self, batch: PendingBatch, replies: list[Any], took_us: int) -> None:
-        """Add the commands of a batch to the slow log. They ran on the leader, so no timer saw them here."""
+        """Add the writes that this node forwarded to the leader to its slow log, if they took long enough.
+
+        Each command is logged with `took_us`, the round-trip time of the whole batch.
+        """
         if took_us < self._settings.config.slowlog_slower_than_us:
             return
         remaining = iter(replies)

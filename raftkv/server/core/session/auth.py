@@ -30,7 +30,10 @@ def required_digests(node: NodeView) -> list[bytes]:
 
 
 def with_passwords(node: NodeView, user: User) -> User:
-    """Return a copy of `user`, with this node's `requirepass` filled in if that setting is its password."""
+    """Return a copy of `user` with its effective passwords.
+
+    If the user relies on the `requirepass` setting, the copy gets this node's configured passwords.
+    """
     adopt_requirepass(user := replace(user), required_digests(node))
     return user
 

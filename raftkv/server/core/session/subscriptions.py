@@ -233,9 +233,11 @@ class Subscriptions:
         return len(topic.subscribers)
 
     def tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Answer a PUBSUB query for this node: count the subscribers of `args`, or list subscribed names.
+        """Answer a PUBSUB query from this node's subscriptions.
 
-        For a list, `args` may hold a pattern. The tally `is_refused` if the list is too long or too costly.
+        `Verb.COUNT` counts the subscribers of each channel in `args`. `Verb.LIST` lists the subscribed
+        names, filtered by the glob pattern in `args`, if any. If listing is too expensive, the result has
+        `is_refused` set.
         """
         topics = self.topics[kind]
         if verb is Verb.COUNT:
@@ -256,7 +258,7 @@ class Subscriptions:
 class ReportedSubscriptions(Subscriptions):
     """The subscriptions that other nodes have reported.
 
-    Each node takes the place of a client, and `Topic.subscribers` has the number of its subscribers.
+    Node ids are used in place of client ids, and `Topic.subscribers` maps each node to its subscriber count.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -271,7 +273,10 @@ class ReportedSubscriptions(Subscriptions):
         return is_removed
 
     def set_count(self, node_id: int, kind: TopicKind, name: bytes, count: int) -> None:
-        """Record a node's number of subscribers. New names are ignored at the memory limit."""
+        """Record that the peer `node_id` has `count` subscribers to the channel or pattern `name`.
+
+        A count of 0 removes the entry. No entry is added once the memory limit is reached.
+        """
         has_space = self.size_bytes + subscription_bytes(kind, name) <= self._bytes_max
         if not count:
             self.remove(node_id, kind, name)
@@ -295,7 +300,7 @@ def _hash_of(pattern: bytes) -> int:
 def _split(pattern: bytes) -> tuple[bytes, bytes]:
     """Split a glob pattern into its literal prefix and the rest: `news.*` gives `news.` and `*`.
 
-    Patterns are indexed by prefix, and only the remainder is compiled. If it is all stars, one is kept.
+    A rest that consists only of stars is shortened to a single `*`.
     """
     _, prefix, rest = _PREFIX.split(pattern, maxsplit=1)
     return prefix, rest if rest.strip(b"*") else rest[:1]

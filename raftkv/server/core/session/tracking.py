@@ -86,9 +86,10 @@ class Tracker:
         return [key for key in keys if key.startswith(self.prefixes)] if self.prefixes else keys
 
     def advance_caching(self, seq: int, *, is_in_multi: bool, is_client_command: bool) -> None:
-        """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
+        """Clear the CLIENT CACHING flag once the command or transaction that it applies to has run.
 
-        This is called before each batch. `seq` is the sequence number of the batch's first request.
+        Call this before each batch of requests. `seq` is the sequence number of the batch's first request.
+        As in Redis, CLIENT subcommands do not use up the flag.
         """
         if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
@@ -102,7 +103,10 @@ class Tracker:
         self.is_redirect_broken = True
 
     def on_read(self) -> None:
-        """Record that the client's read runs now. It sees earlier changes, so they need no invalidation."""
+        """Discard the invalidations held for the client's pending read, because that read has just run.
+
+        Its reply already reflects all changes up to now.
+        """
         self.stale = set()
 
 
@@ -188,7 +192,10 @@ class TrackedKeys:
         self._add_open(tracker, keys)
 
     def on_script_read(self, tracker: Tracker, keys: list[bytes] | None) -> None:
-        """Add the keys that a script read to the client's open keys. None means too many to track."""
+        """Track the `keys` that a client's script read, along with the other keys of its pending request.
+
+        None means that the script read too many, so the client's whole cache is invalidated after the reply.
+        """
         if tracker.awaits_script:
             self._add_open(tracker, keys and tracker.cacheable(keys))
 
@@ -210,9 +217,10 @@ class TrackedKeys:
         return self._open.pop(tracker, None)
 
     def close(self, tracker: Tracker) -> None:
-        """Finish the reads started with `open`, if any. All their replies must be ready.
+        """Start tracking the keys that a client has just read. Call this once its replies are ready.
 
-        Keys that changed during the reads are invalidated now. The remaining keys are tracked from now on.
+        The keys are those passed to `open`. Any that changed while the replies were pending are invalidated
+        immediately instead.
         """
         if tracker not in self._open:
             return
@@ -244,7 +252,10 @@ class TrackedKeys:
                 self.on_script_read(tracker, keys)
 
     def _on_change(self, keys: set[bytes] | None, has_expired: bool) -> None:
-        """Send the invalidations for one commit. `keys` is None if all keys may have changed."""
+        """Send the invalidations for the `keys` that one commit changed. None means all keys.
+
+        `has_expired` is True if some keys expired, in which case NOLOOP does not apply.
+        """
         self._open_script_reads()
         writer_id = self._take_sole_writer()
         if has_expired:
@@ -337,9 +348,10 @@ class TrackedKeys:
 
 
 def _compile_patterns(user: User) -> int:
-    """Compile the key patterns that `user` may read, and return the cost of doing so.
+    """Compile and cache the ACL key patterns that `user` may read, and return the estimated CPU cost.
 
-    The cost counts toward `_BROADCAST_BYTES_MAX`. It is 0 if there was nothing to compile.
+    The cost is expressed in bytes, to be deducted from the work budget for one commit's BCAST invalidations.
+    It is 0 if there was nothing to compile.
     """
     if "readable" in vars(user) or user.readable is None:
         return 0
@@ -348,9 +360,10 @@ def _compile_patterns(user: User) -> int:
 
 
 def _readable_array(user: User, keys: list[bytes], available_bytes: int) -> tuple[Encoded | None, int]:
-    """Return an encoded array of the `keys` that `user` may read, and the remaining `available_bytes`.
+    """Return (RESP array of the `keys` that `user` may read, remaining work budget).
 
-    The array is None if the user may read none of the keys, or if the budget is used up.
+    `available_bytes` is the work budget, from which the cost of filtering is deducted. The array is None if
+    the user may read none of the keys, or if the budget is used up.
     """
     available_bytes -= _size_of(keys)
     if user.readable:
