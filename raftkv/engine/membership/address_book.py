@@ -58,7 +58,10 @@ def nonce_in(address: bytes) -> bytes:
 
 
 def replaced_ms_in(address: bytes) -> int:
-    """Return the Unix time in ms of the automatic replacement recorded in an encoded address, or 0."""
+    """Return when the member with this encoded address automatically replaced a lost member.
+
+    The result is a Unix time in milliseconds, or 0 if the member is not such a replacement.
+    """
     stored = _decode(address)
     return 0 if stored is None else stored.replaced_ms
 
@@ -123,7 +126,7 @@ class AddressBook:
     """This node's view of the cluster members and their addresses."""
 
     def __init__(self, config: EngineConfig, membership: Callable[[], Membership]) -> None:
-        """`membership()` returns the current membership."""
+        """Build the address book from `config` and the current Raft membership, given by `membership()`."""
         self._config = config
         self._membership = membership
         #: node id -> member. Removed members are kept, because they may need to be notified of the removal.
@@ -166,7 +169,7 @@ class AddressBook:
         self._failures[node_id] = 0
 
     def note_failure(self, node_id: int) -> None:
-        """Record that a peer can't be reached at the address that `peer_addresses` returned."""
+        """Record a failure to reach a peer, so that its other known address, if any, is dialed next."""
         self._failures[node_id] += 1
 
     def peer_addresses(self, peers: frozenset[int]) -> dict[int, Address]:

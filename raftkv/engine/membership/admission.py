@@ -172,7 +172,7 @@ class Invitation:
 
 @dataclass(slots=True)
 class _Vacancy:
-    """The leader's probe results for an unreachable member whose address a joining node claims."""
+    """The leader's progress in verifying that a joining node took over an unreachable member's address."""
 
     #: When the address was first claimed. The member has been disconnected at every check since.
     since_ns: int
@@ -299,9 +299,10 @@ class Admission:
         return self._add(join, joiner, invitation)
 
     def _add(self, join: Join, joiner: Member, invitation: Invitation | None) -> RetryLater | Rejected:
-        """Propose adding a joining node, replacing any members that have its address. Leader only.
+        """Propose adding a joining node, and return the response to its join request. Leader only.
 
-        There can be two: a voter, and a learner that lost its directory while it was replacing that voter.
+        The node replaces any unreachable members that have its address. There can be two such members: a
+        voter, and a learner that lost its data directory while it was replacing that voter.
         """
         membership = self.group.core.membership
         named = NOBODY if invitation is None else invitation.replaces
@@ -342,10 +343,11 @@ class Admission:
         )
 
     def _probe(self, holder: Member, nonce: bytes) -> str:
-        """Check that `holder` is down, and that the joining node with this nonce responds at its address.
+        """Return "" if the joining node may replace `holder`, the member whose address it claims.
 
-        Each call sends a probe, whose result a later call uses. Return "" if the joining node may replace
-        `holder`. Otherwise return the reason, as a clause that follows "... the address of node N".
+        That requires `holder` to be down, and a probe of the address to return the joining node's `nonce`.
+        Probes are asynchronous, so call this repeatedly. Until both conditions hold, return the reason to
+        wait, worded as a clause to append to "... is already the address of node N".
         """
         if self._peers.is_running(holder.node_id):
             self._vacancies.pop(holder.node_id, None)
@@ -366,7 +368,11 @@ class Admission:
         return ""
 
     def on_second(self) -> None:
-        """Drop stale probe results, and cancel the replacement of any member that is back with its data."""
+        """Do the leader's periodic cleanup of pending member replacements.
+
+        If a member that was presumed lost is running again, remove the learner that was going to replace it.
+        On a follower, discard all pending invitations and address checks.
+        """
         if not self.group.is_leader:
             self._vacancies.clear()
             self._invitations.clear()

@@ -64,8 +64,8 @@ def bootstrap_handler_of(identity: Identity) -> RequestHandler:
 def open_identity(data_dir: DataDir, config: EngineConfig, *, nonce: bytes) -> Identity:
     """Load the data directory's identity, or create one from the 16 random bytes of `nonce`.
 
-    The identity tracks the `members` setting until the node belongs to a cluster. Raises StorageFailure, and
-    DataDirRefused if `node_id` is set and the directory belongs to a different initial member.
+    Until the node belongs to a cluster, the saved member list is updated from `config.members`. Raises
+    StorageFailure, and DataDirRefused if `config.node_id` differs from the id that the directory already has.
     """
     identity = data_dir.identity or Identity(NO_ID, (), nonce)
     if identity.agreed and config.other_members and config.node_id not in (NO_ID, identity.node_id):
@@ -117,9 +117,12 @@ async def agree_on_restore(
 ) -> bool:
     """Agree with the other empty nodes on a restore point. Return False if this node must not restore.
 
-    `choose` is called with `Choose.index`, and returns the entry's index and its `Identity.restored` value,
-    or None if there is nothing to restore. Its last result is the agreed one, and its exceptions propagate.
-    Keep `survey` open during the restore, so that slower nodes can see the choice.
+    `choose(index)` looks up that log index in the backup, or the operator's restore point if `index` is None.
+    It returns (log index, id of the restored data), or None if there is nothing to restore. It may be called
+    several times, and its last result is the agreed one. Its exceptions propagate.
+
+    `wants_newest` means that the operator specified no restore point. Keep `survey` open during the restore,
+    so that slower nodes can see the choice.
     """
     while not survey.seen_cluster_id:
         survey.changed.clear()
@@ -175,9 +178,9 @@ class _EmptyNode:
         return survey.own
 
     async def _take_step(self, *, may_join: bool) -> None:
-        """Perform the next step that `decide` returns: agree, bootstrap, try to join, or wait.
+        """Perform one bootstrap step: agree to the initial members, bootstrap, try to join, or wait.
 
-        `may_join` is False until all listed nodes have had time to reply, as their clusters may differ.
+        `may_join=False` postpones joining, because a node that has yet to reply may be in another cluster.
         """
         survey = self._survey
         survey.changed.clear()
@@ -251,11 +254,11 @@ class Survey:
 
     @property
     def has_polled_all(self) -> bool:
-        """True once a request to every node in `members` has either succeeded or failed."""
+        """True once every other node in the `members` setting has been polled, successfully or not."""
         return self._failures.keys() >= self._listed.keys()
 
     def listed_reports(self) -> dict[int, Identity]:
-        """Return the latest identity reported by each node in `members`, keyed by its id there."""
+        """Return node id -> latest reported identity, for the other nodes in the `members` setting."""
         return {self._listed[at]: report for at, report in self._reports.items() if at in self._listed}
 
     def unlisted_reports(self) -> list[Identity]:
@@ -331,7 +334,10 @@ class Survey:
 
 
 def _is_from_elsewhere(report: Identity, asked: str) -> bool:
-    """True if the responder's address is not `asked`. A stale DNS name can point into another cluster."""
+    """True if the node that sent `report` announces a different peer address than `asked`, the one dialed.
+
+    This can happen when a stale DNS name points to a node of another cluster.
+    """
     return report.peer_address != asked
 
 

@@ -160,14 +160,14 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
 def decide_restore(
     own: Identity, reports: Mapping[int, Identity], *, wants_newest: bool
 ) -> Wait | Blocked | Choose | Restore:
-    """Return the next step of an automatic restore, for an empty, listed node that has not seen a cluster.
+    """Return the next step of an automatic restore from a backup, for the empty initial member `own`.
 
-    The node restores once all listed nodes have chosen or restored the same entry. A majority is not enough,
-    because an unreachable node may be the last one with newer data.
+    `reports` holds the other initial members' identities, by node id. The node restores once all of them have
+    chosen the same restore point. A majority is not enough, because an unreachable node may have newer data.
 
-    `wants_newest` means that the operator specified no restore point. Nodes may then find different latest
-    entries in a growing archive, and all use the earliest of them. They do not adopt a completed restore,
-    which may be left over from an attempt with a different restore point.
+    `wants_newest` means that the operator specified no restore point. Each node then proposes the last entry
+    that it sees in the backup. If the backup is still growing, these differ, and the lowest index wins. Nodes
+    that have already restored do not propose, because their data may be left over from an earlier attempt.
     """
     peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
     known = [reports[node_id] for node_id in peers if node_id in reports]

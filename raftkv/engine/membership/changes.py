@@ -142,8 +142,8 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
 def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
     """Return an operation that rewinds cluster time to match a majority of the wall clocks.
 
-    Its result is the correction in ms. Writes are paused meanwhile, for at most half of their timeout; see
-    `Proposer.maybe_reset_clock`.
+    The operation succeeds with the number of milliseconds by which cluster time was ahead. Client writes are
+    paused meanwhile, for at most half of `request_timeout_ms`.
     """
     lead_ms = group.log_clock.lead_ms()
     deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2

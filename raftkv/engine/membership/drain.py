@@ -116,9 +116,10 @@ class Drain:
     # -- the draining node ------------------------------------------------------------------
 
     def poll(self) -> DrainState:
-        """Start or continue draining this node. Call at least once a second until it is safe to stop.
+        """Request the leader's permit to stop this node, and return whether it is safe to stop yet.
 
-        The node must then stop within `PERMIT_SECONDS`. Any further call requests a new permit.
+        Call this at least once a second until it is safe, then stop the node within `PERMIT_SECONDS`.
+        Calling it again after that result requests a new permit.
         """
         core = self._group.core
         now_ns = self._group.clock.now_ns()
@@ -222,7 +223,10 @@ class Drain:
         return PermitResponse(self._group.core.committed_membership.drain_permit_of(request.node_id), reason)
 
     def _decide(self, request: PermitRequest) -> str:
-        """Propose issuing or releasing the permit. Return the reason if that is not possible, else ""."""
+        """On the leader, propose a log entry that issues or releases the requested drain permit.
+
+        Return the reason if that is not possible now. Return "" if it was proposed, or no entry is needed.
+        """
         group = self._group
         membership = group.core.membership
         if not group.is_leader:
@@ -253,7 +257,7 @@ class Drain:
         return ""
 
     def _is_pending(self, request: PermitRequest) -> bool:
-        """True if the request is neither stale nor already in the log."""
+        """True if the request would change the member's drain permit, and names its current token."""
         token = self._group.core.membership.drain_permit_of(request.node_id)
         return token == request.old_token and token != request.new_token
 

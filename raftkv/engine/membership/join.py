@@ -90,8 +90,8 @@ class Joining:
     ) -> None:
         """Register handlers on `transport` for invitations, and for the leader's probe of `nonce`.
 
-        `on_invited` is called with the inviting member's peer address. `was_member` and `committed` describe
-        a data directory with old data; see `Join`.
+        `nonce` identifies this node's data directory. `on_invited` is called with the inviting member's peer
+        address. A former member sets `was_member`, and passes a `committed` entry from its old log.
         """
         own = config.member
         self._join = Join(
@@ -123,8 +123,8 @@ class Joining:
         """Make one attempt to join the cluster. On failure, report the reason, back off, and return None.
 
         `contacts` are peer addresses. They are tried in random order until one responds, so a member that is
-        partitioned from the leader cannot block the join. Raises HistoryDiverged if the cluster has lost the
-        `committed` entry.
+        partitioned from the leader cannot block the join. Raises HistoryDiverged if the cluster has lost an
+        entry that this node, as a former member, recorded as committed.
         """
         self._join.cluster_id = cluster_id
         reason = "an operator must add this node"

@@ -94,7 +94,11 @@ class Moves:
         links.register_handler(MOVED, self.on_moved)
 
     def on_second(self) -> None:
-        """Report or propose unrecorded member addresses. Without a leader, poll for membership changes."""
+        """Keep the member addresses in the Raft log up to date. Called once a second.
+
+        The leader proposes missing addresses, and its own if that has changed. A follower reports its address
+        to all peers if the log has a different one, or if it is not connected to a leader.
+        """
         group = self._group
         book = self._address_book
         own = self._own
@@ -115,7 +119,10 @@ class Moves:
             self._log_rejection(own_address, self._move(own, self._nonce))
 
     def report_to(self, address: Address) -> None:
-        """Report this node's address to the member at `address`, and trust the membership in its reply."""
+        """Send this node's address to the member at `address`, unless a report to it is still pending.
+
+        The reply lists the current members' addresses, from which this node then accepts connections.
+        """
         if address not in self._reporting_to:
             self._reporting_to.add(address)
             moved = Moved(self._cluster_id, self._own.node_id, encode_address(self._own, self._nonce))
@@ -185,7 +192,10 @@ class Moves:
         return self._move(member, nonce) if self._group.is_leader else ""
 
     def _move(self, member: Member, nonce: bytes) -> str:
-        """On the leader, propose a member's new address. Return an error if it is in use, otherwise ""."""
+        """On the leader, propose recording a member's new address in the Raft log.
+
+        Return an error message if another running member has that address, otherwise "".
+        """
         self._reported[member.node_id] = member
         if self._address_book.recorded(member.node_id) == member:
             return ""

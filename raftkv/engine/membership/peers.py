@@ -62,7 +62,10 @@ class Peers:
         return trusted
 
     def note_members(self, commit_index: int, addresses: Iterable[Address]) -> None:
-        """Record the peer addresses that a trusted member reports as of `commit_index`, if they are newer."""
+        """Record the peer addresses of all members, as reported by a trusted member at its `commit_index`.
+
+        Only the report with the highest commit index is kept.
+        """
         if commit_index > self._reported_index:
             self._reported_index = commit_index
             self._reported = set(addresses)
@@ -97,7 +100,7 @@ class Peers:
         return group.is_leader or (group.leader_id != NOBODY and silent_ns < core.election_timeout_ns)
 
     def is_running(self, node_id: int) -> bool:
-        """True for this node, and for members that it is connected to."""
+        """True if `node_id` is this node, or a member that this node is connected to."""
         return node_id == self._address_book.node_id or self._links.is_connected(node_id)
 
     def on_members(self) -> None:

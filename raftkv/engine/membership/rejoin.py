@@ -46,9 +46,10 @@ _DAY_MS: Final = 24 * 3600 * 1000
 
 
 def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
-    """True if the node should try to rejoin: `auto_rejoin` is on, and it may have cluster peers to contact.
+    """True if a node that can no longer use its id should try to rejoin its cluster under a new one.
 
-    Also True for a removed node, because an operator can add it again.
+    This requires the `auto_rejoin` setting and a known peer to contact. A removed node always qualifies,
+    because an operator can add it again.
     """
     if salvage.is_removed:
         return True
@@ -57,9 +58,11 @@ def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
 
 
 def rejoins_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
-    """Return the timestamps of the rejoins in the last 24 hours, plus `now_ms` unless the node was removed.
+    """Enforce the daily limit on rejoins, and return the rejoin history to save, as Unix times in ms.
 
-    Raises DataDirRefused if the log has diverged, or if the daily limit is reached (citing `corruption`).
+    The history covers the last 24 hours. It includes this rejoin, at `now_ms`, unless the cause is a removal.
+    Raises DataDirRefused if the node's log has diverged from the cluster's, or if the limit is reached.
+    `corruption` describes the current fault for that error message.
     """
     if salvage.diverged:
         raise DataDirRefused(path, salvage.diverged)
@@ -118,13 +121,13 @@ class Rejoining:
         )
 
     async def run(self, rejoins_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
-        """Retry until the node is admitted, then save its new identity and its rejoin timestamps.
+        """Send join requests until the node is admitted, then save its new identity and `rejoins_ms`.
 
-        After each attempt, `maybe_resume(is_admitted)` is called. If it returns True, the node keeps its old
-        id. This is as safe as a crash at this point: the new id has never run, and the leader removes it.
+        After each attempt, `maybe_resume(is_admitted)` can return True to cancel the rejoin and keep the old
+        id. That is safe even after admission: the new id was never used, and the leader removes it.
 
-        The next `DataDir` moves the old files aside. Raises StorageFailure, and DataDirRefused if the
-        cluster has lost entries that this directory has.
+        The old files are moved aside when the data directory is next opened. Raises StorageFailure, and
+        DataDirRefused if the cluster has lost committed entries that this directory has.
         """
         admitted = None
         try:

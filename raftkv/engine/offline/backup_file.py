@@ -54,7 +54,10 @@ def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
 
 @contextmanager
 def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
-    """Open a backup, and verify the digests of all its files. Raises ValueError, OSError."""
+    """Open a backup file, verify its digests, and yield (ZIP archive, snapshot manifest).
+
+    Raises OSError, and ValueError if the file is corrupt or was not written by this `kind` of replica.
+    """
     with open(path, "rb") as source:
         try:
             archive = ZipFile(source)
@@ -69,7 +72,7 @@ def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
 
 
 def extract_state(archive: ZipFile, manifest: Manifest, path: Path) -> None:
-    """Extract a backup into a durable state directory at `path`, clearing its membership for `restoring`.
+    """Durably extract a backup into a state directory at `path`, and clear the old cluster's membership.
 
     Raises OSError, StorageFailure.
     """

@@ -62,7 +62,7 @@ class Report:
 
 
 def data_directory_in(path: Path) -> Path:
-    """Return the data directory of the library replica at `path`. Return any other path unchanged."""
+    """Return `path`, or its subdirectory that holds the data if `path` belongs to a library replica."""
     directories = (path, *(path / name for name in REPLICA_DIRECTORIES))
     return next((each for each in directories if _has_data(each)), path)
 
@@ -171,7 +171,7 @@ class _DirectoryCheck:
 
     @contextmanager
     def _refusals_of(self, part: str) -> Iterator[None]:
-        """Catch DataDirRefused in the `with` block, and record it as a finding for `part`."""
+        """Catch DataDirRefused in the `with` block, and report it as a problem with the file named `part`."""
         try:
             yield
         except DataDirRefused as refusal:
@@ -202,7 +202,7 @@ class _DirectoryCheck:
             self._report.notes.append("snapshot installation was interrupted and will complete at startup")
 
     def _check_incoming(self) -> None:
-        """Add notes about leftover snapshots. They are harmless, because they are verified before use."""
+        """Add a note to the report for each snapshot left over from a transfer. These are not errors."""
         for received in received_in(self._path):
             manifest = manifest_in(received)
             if manifest is None:

@@ -25,7 +25,10 @@ class Finding:
 
 
 class Findings:
-    """Collects the problems found by a check. Keeps the first FINDINGS_MAX per part, and counts the rest."""
+    """Collects the problems found in each part of a data directory, such as "log" or "state".
+
+    Only the first FINDINGS_MAX problems of each part are kept. The rest are counted.
+    """
 
     def __init__(self) -> None:
         self._kept: list[Finding] = []
@@ -38,11 +41,11 @@ class Findings:
             self._kept.append(Finding(part, real_paths(text)))
 
     def has(self, part: str) -> bool:
-        """True if a problem was found in this part."""
+        """True if a problem was recorded for this part of the data directory, such as "log" or "state"."""
         return part in self._counts
 
     def all(self) -> list[Finding]:
-        """Return the kept findings, plus an "and N more" finding for each part that exceeded the limit."""
+        """Return the recorded problems. Beyond FINDINGS_MAX per part, they are summarized as "and N more"."""
         more = [
             Finding(part, f"and {count - FINDINGS_MAX} more")
             for part, count in self._counts.items()

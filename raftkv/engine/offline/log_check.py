@@ -143,7 +143,9 @@ ClosedLog = _RocksReader | _PluggableReader
 
 @contextmanager
 def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) -> Iterator[ClosedLog]:
-    """Open a stopped node's log read-only. `cut`, from `check_integrity`, excludes torn WAL tails.
+    """Open a stopped node's Raft log read-only, and yield a reader for it.
+
+    `cut` maps RocksDB WAL file names to the number of bytes to read, which excludes tails torn by a crash.
 
     Raises StorageFailure, OSError, and the exceptions of a custom storage.
     """
@@ -165,7 +167,10 @@ def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) 
 def check_log(
     path: Path, findings: Findings, on_progress: OnProgress, storage: Storage = "rocksdb"
 ) -> LogSummary | None:
-    """Verify the whole log at `path`. Return its summary, or None after adding corruption to `findings`."""
+    """Verify the whole Raft log at `path`, and return its summary.
+
+    If the log is corrupt or unreadable, add the problems to `findings` and return None.
+    """
     try:
         cut = check_integrity(path, log_options()) if storage == "rocksdb" else None
         with closed_log(path, storage, cut) as log:

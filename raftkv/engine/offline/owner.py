@@ -114,7 +114,10 @@ def _steps_to(path: Path) -> list[tuple[Path, os.stat_result]]:
 
 
 def _shared_part(path: Path) -> Path | None:
-    """Return the first of `path`, its parents and its entries that a non-root user can modify, or None."""
+    """Return a path through which a non-root user could tamper with the directory `path`, or None.
+
+    Checks the directory itself, its ancestors and its direct children.
+    """
     steps = _steps_to(path)
     for step, found in steps:
         others_can_write = found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and found.st_gid)
@@ -126,7 +129,10 @@ def _shared_part(path: Path) -> Path | None:
 
 
 def _belongs_to_root(found: os.stat_result) -> bool:
-    """True if root owns the file. The owner of "/" counts too, as the host's root in a user namespace."""
+    """True if the file is owned by uid 0, or by the owner of "/".
+
+    Inside a user namespace, the host's root user owns "/" but appears under a different uid.
+    """
     return found.st_uid in (0, os.stat("/").st_uid)
 
 

@@ -42,8 +42,9 @@ def restoring(
 ) -> Iterator[Path]:
     """Create a restored data directory at `path`, which must be empty or missing. It may be a mount point.
 
-    Yields the path at which the caller must create a durable state with no membership. See `Identity` for
-    `members` and `restored`, and `Environment` for `open_log`.
+    Yields the path at which the caller must create a durable state with no membership. On exit, an empty Raft
+    log and the node's identity are added. `members` holds (node id, peer address) for the new cluster, and
+    `restored` identifies the restored data.
 
     Raises DataDirRefused, StorageFailure, UnknownClusterVersion. After any exception no node can use the
     directory; repeat the call to start again.
@@ -76,7 +77,7 @@ def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
 
 
 def flush_rows(store: KvStore) -> None:
-    """Flush `store` to disk. Raises StorageFailure, including for a full disk after `stop_waiting`."""
+    """Flush `store` to disk. Raises StorageFailure on an I/O error, or if it gave up waiting for space."""
     store.flush()
     if not store.is_flushed:
         raise StorageFailure("restoring the state", "the disk is full")

@@ -59,7 +59,7 @@ class Backups:
     """Creates snapshots for backup clients and serves their reads. All methods run on the event loop."""
 
     def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
-        """`worker` does the disk I/O, and must be the only thread that creates snapshots."""
+        """Start with no backup. `worker` does the disk I/O, and no other thread may create snapshots."""
         self._disks = disks
         self._clock = clock
         self._worker = worker
@@ -167,7 +167,8 @@ class Backups:
     def end(self, backup_id: bytes, *, is_complete: bool = False, is_suspect: bool = False) -> None:
         """End a backup and delete its snapshot. Raises BackupError if there is no such backup.
 
-        `is_complete` is True if the client has stored all of it, `is_suspect` if it may have rejected a file.
+        `is_complete` means that the client stored the whole backup, and records the time of that success.
+        `is_suspect` means that the client may have found a corrupt file, so this node verifies its own files.
         """
         # The snapshot has already expired if the client took over 90 s to verify and store its copy.
         if is_complete and backup_id == self._newest_id:

@@ -50,6 +50,6 @@ class TokenBucket:
         return self._left_bytes > 0
 
     def take(self, size_bytes: int) -> None:
-        """Subtract the size of a chunk from the balance."""
+        """Consume `size_bytes` tokens for data that is being sent. The balance may go negative."""
         if self._rate_bytes:
             self._left_bytes -= size_bytes

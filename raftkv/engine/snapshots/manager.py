@@ -120,7 +120,7 @@ class SnapshotManager:
         self._received: IncomingSnapshot | None = None
 
     def attach(self, group: Group) -> None:
-        """Attach the Raft group, which is constructed later because it needs `send_to` and `install`."""
+        """Set the Raft group whose snapshots are managed. Call this before any other method."""
         self._group = group
 
     @property
@@ -147,7 +147,10 @@ class SnapshotManager:
         return self._sender.progress() | ({self._node_id: incoming} if incoming is not None else {})
 
     def on_tick(self) -> None:
-        """Run retries and timeouts, remove an unused snapshot, and request one if the state is corrupt."""
+        """Run the retries and timeouts of transfers, and delete the outgoing snapshot once it is unused.
+
+        If this node's state is corrupt, also request a snapshot from the leader.
+        """
         self._receiver.on_tick()
         leader_id = self._group.leader_id if self._disks.kv_store.corruption else NOBODY
         if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
@@ -282,7 +285,10 @@ class SnapshotManager:
     # -- receiving --------------------------------------------------------------------------
 
     def _check_offer(self, offer: Offer) -> Callable[[], IncomingSnapshot]:
-        """Validate an offered snapshot, and return a job that opens its files. Raises SnapshotRefused."""
+        """Validate an offered snapshot, and return a blocking job that prepares to receive its files.
+
+        Raises SnapshotRefused if the manifest is invalid or this node does not need the snapshot.
+        """
         try:
             manifest = Manifest.decode(offer.manifest)
             if manifest.membership:
@@ -337,9 +343,10 @@ class SnapshotManager:
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
     def _free_up_space(self, offered: EntryId, shortfall_bytes: int) -> None:
-        """Mark the state as dropped and raise RestartNeeded, if the next snapshot will fit without it.
+        """Drop this follower's stale state if that frees enough disk space to receive a snapshot.
 
-        `offered` is the last entry of the snapshot that did not fit.
+        `offered` is the last entry of a snapshot that needed `shortfall_bytes` more space. Dropping writes a
+        marker file and raises RestartNeeded.
 
         The log, term and vote are kept, so the node votes as before and honors all its acknowledgments. It
         cannot apply entries or serve reads until it has a snapshot. This is safe because:

@@ -49,7 +49,7 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Requested:
-    """A chunk in the receive window, from its request until it is queued for writing."""
+    """A snapshot chunk that is being requested from the leader, or has arrived and awaits earlier chunks."""
 
     chunk: FileRange
     #: None if the request must be sent (again).
@@ -91,9 +91,10 @@ class SnapshotReceiver:
         check_offer: Callable[[Offer], Callable[[], IncomingSnapshot]],
         on_complete: Callable[[IncomingSnapshot], None],
     ) -> None:
-        """`check_offer` validates an offer and returns a job that opens the snapshot's files.
+        """Create an idle receiver, which does its disk I/O on `worker`.
 
-        Both may raise SnapshotRefused. `on_complete` takes ownership of the verified, durable snapshot.
+        `check_offer` validates an offer and returns a job that opens the snapshot's files. Either it or the
+        job may raise SnapshotRefused. `on_complete` takes ownership of each verified, durable snapshot.
         """
         self._limits = limits
         self._send = send
@@ -239,7 +240,7 @@ class SnapshotReceiver:
         self._pump(transfer)
 
     def _pump(self, transfer: _Receiving) -> None:
-        """Send as many chunk requests as the window allows. Once all are written, verify the files."""
+        """Request missing chunks, up to the in-flight limit. Verify the files once all chunks are on disk."""
         if transfer.files is None or transfer.is_busy:
             return
         offer = transfer.offer

@@ -78,9 +78,10 @@ class SnapshotSender:
         now_ns: Callable[[], int],
         on_end: Callable[[int, str, SnapshotErrorCode], None],
     ) -> None:
-        """`on_end(follower_id, reason, code)` is called when a transfer ends. `reason` is "" on success.
+        """Create an idle sender, which reads snapshot files on `worker`.
 
-        The code is also CORRUPT if this node can no longer read the snapshot.
+        `on_end(follower_id, reason, code)` is called when a transfer ends. `reason` is "" on success. `code`
+        is the follower's error code, or CORRUPT if this node failed to read the snapshot.
         """
         self._node_id = node_id
         self._limits = limits
@@ -96,7 +97,8 @@ class SnapshotSender:
     def offer(self, to: int, snapshot: Snapshot, *, term: int) -> None:
         """Start sending a snapshot to follower `to`, replacing any earlier offer.
 
-        Only the leader of `term` may call this. A repeated call lets the current transfer continue.
+        Only the leader of `term` may call this. Does nothing if that follower is already being sent the same
+        snapshot in the same term.
         """
         older = self._transfers.get(to)
         manifest = snapshot.manifest

@@ -94,7 +94,8 @@ def resolve(delta: Delta, base: bytes | None) -> bytes:
 
 
 def compress_keys(deltas: Sequence[Delta]) -> list[Delta]:
-    """Return the deltas with prefix-compressed keys. Full keys make a tree insertion's entry 20% larger."""
+    """Return the deltas with shortened row keys, which omit the prefix shared with the previous key."""
+    # With full keys, the log entry for a tree insertion would be 20% larger.
     logged = list(deltas[:1])
     for before, delta in pairwise(deltas):
         shared = delta.row_key[:-_NUMBER_BYTES]

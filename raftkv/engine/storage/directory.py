@@ -136,7 +136,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Salvage:
-    """The metadata that can still be read from a data directory. A corrupt file yields None or empty."""
+    """The metadata that is still readable in a corrupt data directory. Lost fields are None or empty."""
 
     identity: Identity | None
     #: The encoded membership in MEMBERS.
@@ -218,7 +218,10 @@ class DataDir:
             sync_directory(self.path)
 
     def end_replacement(self) -> None:
-        """Durably switch to the new identity, once its log and state exist. Raises StorageFailure."""
+        """Complete a rejoin under a new node id, by durably renaming NEXT_IDENTITY to IDENTITY.
+
+        The new id's log and state must already exist. Raises StorageFailure.
+        """
         with disk_failures(f"saving {self.path / 'IDENTITY'}"):
             os.replace(self.path / NEXT_IDENTITY, self.path / "IDENTITY")
             sync_directory(self.path)
@@ -302,9 +305,9 @@ class DataDir:
             self._write_members(applied, self.login_rows)
 
     def save_login_rows(self, rows: dict[bytes, bytes]) -> None:
-        """Durably copy the authentication rows to MEMBERS if they have changed. Raises StorageFailure.
+        """Durably copy the rows that define users to the MEMBERS file, if changed. Raises StorageFailure.
 
-        They share a file with the membership, so that a corrupt node cannot start without them.
+        The copy lets the node authenticate clients while its state database is corrupt.
         """
         assert self.members is not None, "the members were not saved at startup"
         if rows != self.login_rows:
@@ -323,7 +326,10 @@ class DataDir:
         self.login_rows = login_rows
 
     def remove_corrupt_tables(self) -> None:
-        """Delete the SST files of a corrupt state, but keep its marker. Blocks. Raises StorageFailure."""
+        """Delete the SST files of a corrupt state, which stays marked as corrupt.
+
+        Blocks. Raises StorageFailure.
+        """
         with disk_failures(f"removing the corrupt state in {self.path}"):
             for table in self.state_path.glob("*.sst"):
                 table.unlink()
@@ -341,10 +347,10 @@ class DataDir:
         save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
-        """Raise the cluster version in FORMAT to the version encoded in `payload`, locking out old releases.
+        """Record the cluster version encoded in `payload` in the FORMAT file, if it is higher than before.
 
-        Call this before storing an entry or row with that version. Raises UnknownClusterVersion if this
-        release does not support it, and StorageFailure.
+        This keeps older releases from opening the directory, so call it before storing data in that version.
+        Raises UnknownClusterVersion if this release does not support the version, and StorageFailure.
         """
         cluster_version = decode_cluster_version(payload)
         if cluster_version <= self._cluster_version:
@@ -365,7 +371,7 @@ class DataDir:
             self._pointer = install(self.path, self._pointer, incoming)
 
     def remove_old_states(self) -> None:
-        """Delete the states that were replaced. They must be closed. Blocks, so it runs on a thread.
+        """Delete the state directories that snapshots have replaced. Their databases must be closed. Blocks.
 
         If a crash interrupts this, the next `open` finishes the deletion. Raises StorageFailure.
         """
@@ -393,7 +399,10 @@ class DataDir:
                 file.unlink(missing_ok=True)
 
     def draw_on_reserve(self, needed_bytes: int) -> None:
-        """Shrink RESERVE, if it is large enough, until `needed_bytes` are free. Raises StorageFailure."""
+        """Shrink the RESERVE file, which holds spare disk space, until the disk has `needed_bytes` free.
+
+        Does nothing if even the whole reserve would not be enough. Raises StorageFailure.
+        """
         with disk_failures(f"releasing disk space in {self.path}"):
             file = self.path / _RESERVE
             shortfall_bytes = needed_bytes - shutil.disk_usage(self.path).free
@@ -480,7 +489,10 @@ def _read_committed(path: Path) -> EntryId | None:
 
 
 def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] | None]:
-    """Return the membership and authentication rows in MEMBERS, each None if unavailable. Raises OSError."""
+    """Read the MEMBERS file, and return (applied state with the membership, rows that define users).
+
+    Both are None if the file is missing or corrupt. The rows are None if never saved. Raises OSError.
+    """
     try:
         fields: dict[str, Any] = decode_fields(read_file(path / _MEMBERS), dict)
     except (FileNotFoundError, ValueError):
@@ -542,7 +554,10 @@ def _empty_for_restore(path: Path) -> None:
 
 
 def lock_for_writing(handle: DirectoryHandle) -> None:
-    """Lock a directory and write this process's id to LOCK. Delete RESERVE if the disk is full."""
+    """Lock a data directory exclusively, and write this process's id to its LOCK file.
+
+    If the disk is nearly full, delete the RESERVE file, which holds spare space so that the node can start.
+    """
     descriptor = handle.lock()
     reserve = handle.path / _RESERVE
     if reserve.exists() and shutil.disk_usage(handle.path).free < reserve.stat().st_size:
@@ -572,7 +587,10 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
 
 
 def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
-    """Return the identity stored in a data directory, or None. Raises DataDirRefused, OSError."""
+    """Return the identity in a data directory's file `name`, or None if the file does not exist.
+
+    Raises OSError, and DataDirRefused if the file is corrupt.
+    """
     file = path / name
     try:
         return decode_fields(read_file(file), _identity_of) if file_exists(file) else None

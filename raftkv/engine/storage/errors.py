@@ -52,9 +52,9 @@ class RestartNeeded(Exception):
 
 
 class StateCorrupted(StorageFailure, RestartNeeded):
-    """The state is corrupt or unreadable, and is marked as such. The log and the votes are not affected.
+    """The state machine's database is corrupt or unreadable. The Raft log and the vote are not affected.
 
-    Because this exception can interrupt any operation, the node restarts before it resyncs; see `resync`.
+    A marker file records this. The node then restarts, and resyncs its state from the leader's snapshot.
     """
 
     def __init__(self, reason: str) -> None:
@@ -71,7 +71,10 @@ class WriteStalled(Exception):
 
 @contextmanager
 def disk_failures(action: str) -> Iterator[None]:
-    """Convert OS and RocksDB errors in the block to a StorageFailure for `action`, or to WriteStalled."""
+    """Re-raise OS and RocksDB errors in the `with` block as StorageFailure, naming `action` in the message.
+
+    A RocksDB write stall is raised as WriteStalled instead.
+    """
     try:
         yield
     except Exception as error:
@@ -80,7 +83,7 @@ def disk_failures(action: str) -> Iterator[None]:
 
 @contextmanager
 def reading(what: Path | str) -> Iterator[None]:
-    """Convert EIO in the block to ReadFailed. The block must not write."""
+    """Re-raise EIO in a `with` block that only reads as ReadFailed, naming `what` in the message."""
     try:
         yield
     except OSError as error:
@@ -162,5 +165,8 @@ class NoSpaceForSnapshot(SnapshotRefused):
 
 
 def is_corruption(corruption: str | None) -> bool:
-    """True if a state's marker text reports real corruption, rather than a deliberately dropped state."""
+    """True if `corruption`, the recorded reason why a state is unusable, describes actual corruption.
+
+    False if there is no reason, or if the node dropped the state on purpose to free disk space.
+    """
     return bool(corruption) and corruption != DROPPED_TEXT

@@ -37,7 +37,10 @@ def write_format(path: Path, version: int) -> None:
 
 
 def read_format(path: Path) -> int:
-    """Return the cluster version recorded in the FORMAT file. Raises OSError, DataDirRefused."""
+    """Return the cluster version recorded in a data directory's FORMAT file.
+
+    Raises OSError, and DataDirRefused if the file is missing, corrupt or unsupported by this release.
+    """
     try:
         number, version, release = decode_fields(
             read_file(path / "FORMAT"),

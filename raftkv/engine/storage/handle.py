@@ -41,9 +41,9 @@ class DirectoryHandle:
         self._lock: int | None = None
 
     def lock(self, *, is_shared: bool = False) -> int:
-        """Lock the directory, unless this handle already holds a lock. Return the descriptor of LOCK.
+        """Lock the directory's LOCK file, unless this handle already has, and return the file's descriptor.
 
-        A shared lock does not create that file. Raises DataDirRefused if the directory is in use, OSError.
+        Only an exclusive lock creates a missing file. Raises OSError, and DataDirInUse on a conflicting lock.
         """
         if self._lock is None:
             lock = os.open(self.path / "LOCK", os.O_RDONLY if is_shared else os.O_RDWR | os.O_CREAT, 0o644)
@@ -89,10 +89,11 @@ class DirectoryHandle:
 
 
 def check_volume(data_dir: str, data_mount: str) -> None:
-    """Raise DataDirRefused if `data_mount` is set, and is not a mount point that contains `data_dir`.
+    """Check that `data_dir` is on a volume mounted at `data_mount`, and raise DataDirRefused if not.
 
-    This needs no marker on the volume, so automatic member replacement still works on a new or wiped one.
+    An empty `data_mount` disables the check.
     """
+    # No marker file is required on the volume, so that member replacement works on a new or wiped one.
     if not data_mount:
         return
     path = Path(data_dir)
@@ -104,7 +105,10 @@ def check_volume(data_dir: str, data_mount: str) -> None:
 
 
 def _is_replaced(path: Path, descriptor: int) -> bool:
-    """True if `path` is missing or is not the open file. False on other errors, which may be transient."""
+    """True if `path` was deleted, or no longer refers to the file that is open as `descriptor`.
+
+    False if that cannot be determined because of an I/O error, which may be transient.
+    """
     try:
         return not os.path.samestat(path.stat(), os.fstat(descriptor))
     except OSError as error:

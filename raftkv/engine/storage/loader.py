@@ -120,7 +120,7 @@ class Loader:
         return self._store.scan(first, end)
 
     def view(self) -> Callable[[bytes], bytes | None]:
-        """Return a function that looks up rows as of this call."""
+        """Return a point-in-time lookup function, which maps a row key to its value or None."""
         return self._store.view()
 
     @property
@@ -129,14 +129,15 @@ class Loader:
         return self._active_until_ns > 0 and self._now_ns() < self._active_until_ns
 
     def maybe_prefetch(self, searches: Iterable[Search], on_done: Callable[[], None]) -> bool:
-        """Load the rows that `searches` yield, then call `on_done` in a later event loop iteration.
+        """Start loading rows into the cache on threads. Each of `searches` is an iterator of row keys.
 
-        Return False, without calling `on_done`, if there is nothing to wait for. A prefetch times out well
-        before the request does. The loop then reads from the disk itself, so the watchdog detects a hang.
+        Return False if there is nothing to wait for. Otherwise return True, and call `on_done` later, when
+        the rows are cached or the prefetch has timed out.
         """
         prefetch = _Prefetch(deque(islice(searches, ROWS_MAX)), on_done)
         if not self._maybe_step(prefetch):
             return False
+        # After the timeout the event loop reads the rows itself, so that the watchdog detects a hung disk.
         self._loop.call_later(self._settings.config.request_timeout_ms / 1000 * _WAIT_SHARE, prefetch.end)
         return True
 

@@ -33,10 +33,10 @@ _NONCE_DIGITS: Final = 8
 
 
 def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[Path], bool]) -> None:
-    """Move the files `names` of a locked data directory into a subdirectory (steps 2 and 3). Idempotent.
+    """Move the files `names`, which belong to the node's former id, into a subdirectory of `path`.
 
-    `nonce` comes from the new identity. `may_delete` is called with that subdirectory, and returns
-    False if the old files must be kept. Raises OSError.
+    The subdirectory is named `replaced-<nonce>` and deleted later, or `kept-<nonce>` if `may_delete` returns
+    False for it. `nonce` comes from the new identity. `path` must be locked. Idempotent. Raises OSError.
     """
     suffix = nonce.hex()[:_NONCE_DIGITS]
     replaced = path / f"replaced-{suffix}"
@@ -54,11 +54,11 @@ def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[
 
 
 def replaced_in(path: Path) -> list[Path]:
-    """Return the `replaced-<nonce>/` subdirectories of a data directory, which may be deleted."""
+    """Return the `replaced-<nonce>/` subdirectories, which hold deletable data from the node's former ids."""
     return sorted(path.glob("replaced-" + "[0-9a-f]" * _NONCE_DIGITS))
 
 
 def remove_replaced(path: Path) -> None:
-    """Delete the `replaced-<nonce>/` subdirectories of a data directory (step 6). Blocks. Raises OSError."""
+    """Delete the data from the node's former ids, in `path/replaced-<nonce>/`. Blocks. Raises OSError."""
     for directory in replaced_in(path):
         remove_tree(directory)

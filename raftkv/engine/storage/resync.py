@@ -41,7 +41,9 @@ from raftkv.engine.storage.state.verify import verify_table
 def open_state(
     data_dir: DataDir, group_log: RecoverableLog, open_store: Callable[[Path, bool], KvStore], *, is_new: bool
 ) -> KvStore:
-    """Return the node's state, or a placeholder whose `corruption` says what is wrong with the state.
+    """Open and return the node's state database, or a placeholder without user data if it is corrupt.
+
+    The placeholder's `corruption` attribute describes the problem.
 
     `open_store` is called with a directory and whether to create the store.
     Raises StorageFailure, and DataDirRefused if the state is corrupt and the membership is unknown.

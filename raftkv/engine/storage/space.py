@@ -97,14 +97,14 @@ def node_disk_usage(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore
 
 
 def clear_leftovers(data_dir: DataDir) -> None:
-    """Delete a dropped state and, on a nearly full disk, the output of an interrupted compaction.
+    """Free disk space at startup, before the Raft log is opened. Raises StorageFailure.
 
-    That output can be as large as the state. RocksDB deletes it when it opens the state, but the log is
-    opened first and needs space. RESERVE helps only once, because there may be no space to recreate it before
-    the next crash. Opening the state takes a few KB, so RocksDB's diagnostic logs are deleted first.
-
-    Raises StorageFailure.
+    Deletes the state's SST files if the node dropped its state to make space for a snapshot. On a nearly full
+    disk, also deletes RocksDB's diagnostic logs and the output of any interrupted compaction.
     """
+    # A compaction's output can be as large as the state. RocksDB deletes it when it opens the state, which
+    # takes a few KB, so the diagnostic logs go first. RESERVE is no substitute, because there may be no space
+    # to recreate it before the next crash.
     state_path = data_dir.state_path
     if read_corruption(state_path) == DROPPED_TEXT:
         data_dir.remove_corrupt_tables()
@@ -151,7 +151,7 @@ class DiskSpace:
 
     @property
     def is_exhausted(self) -> bool:
-        """True if there is no space to append log entries, even those that the leader has accepted."""
+        """True if the disk is so full that this node cannot even append entries replicated by the leader."""
         return self._spare_bytes < 0
 
     @property
@@ -165,14 +165,14 @@ class DiskSpace:
         return self.free_bytes - self.free_bytes_min if self.has_compaction_space else 0
 
     def charge(self, entry_bytes: int) -> None:
-        """Count new entries as used space right away, because a burst could fill the disk between samples."""
+        """Deduct new log entries from the estimated free space, without waiting for the next measurement."""
         self._spare_bytes -= _COPIES_PER_ENTRY * entry_bytes
 
     @property
     def unsampled_bytes_max(self) -> int:
-        """The maximum bytes that may be queued, or written between two disk space samples.
+        """The maximum number of bytes that may be queued or written before free space is measured again.
 
-        This is an eighth of the headroom, because the log, the flush and the compaction each need a copy.
+        This is an eighth of the spare space, because logging, flushing and compaction each copy the data.
         """
         if not self.floor_bytes:
             return self.disk_bytes
@@ -222,9 +222,10 @@ class Disks:
     space: DiskSpace
 
     def flush(self) -> None:
-        """Make the state durable. Blocks, so it runs on a thread. Raises StorageFailure.
+        """Flush the state database to disk. Blocks, so it runs on a thread. Raises StorageFailure.
 
-        The log can be compacted only after a flush, so on a full disk both draw on the reserved space.
+        On a full disk, this first releases space from the RESERVE file, because the Raft log cannot be
+        compacted until the state is flushed.
         """
         self.data_dir.draw_on_reserve(self.kv_store.unflushed_bytes() + 3 * SLACK_BYTES)
         self.kv_store.flush()

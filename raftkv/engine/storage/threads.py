@@ -44,7 +44,7 @@ _LAST_LINE_SECONDS = 2.0
 
 
 class SyncWriter:
-    """A thread that runs `sync` on request. Requests are numbered by tickets, and batched into one sync."""
+    """A thread that runs `sync` on request. One call serves all waiting requests (group commit)."""
 
     def __init__(
         self,
@@ -54,9 +54,9 @@ class SyncWriter:
         on_failure: Callable[[BaseException], None],
         name: str = "sync",
     ) -> None:
-        """Start the thread. It calls `on_synced` after each sync, and `on_failure` at most once.
+        """Start the thread. After each `sync`, it calls `on_synced` with the highest request number covered.
 
-        An exception in `on_synced` counts as a failure.
+        If either function raises, the thread calls `on_failure` and exits.
         """
         self._sync = sync
         self._on_synced = on_synced
@@ -71,7 +71,9 @@ class SyncWriter:
         self._thread.start()
 
     def request(self, ticket: int) -> None:
-        """Request a sync of everything written so far. Tickets increase from 1. Thread-safe.
+        """Request a sync of everything written so far, without waiting for it. Thread-safe.
+
+        `ticket` is an increasing request number, starting at 1, by which `on_synced` reports completion.
 
         Raises StorageFailure after a sync has failed.
         """
@@ -157,7 +159,7 @@ class Worker:
 
 
 def catching(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[[], _Result | _Failure]:
-    """Wrap `job` so that it returns the given exceptions. Raising them would stop the worker thread."""
+    """Wrap `job` so that exceptions of the types in `failures` are returned instead of raised."""
 
     def run() -> _Result | _Failure:
         try:
@@ -186,7 +188,7 @@ class Loop(Protocol):
     """A node's event loop and its threads. An exception in a callback or on a thread is fatal."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run a callback before the loop waits again."""
+        """Schedule a callback to run on the event loop before it next waits for I/O."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
         """Run a callback on the event loop after `seconds`."""

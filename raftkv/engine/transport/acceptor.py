@@ -36,7 +36,7 @@ _LOG_INTERVAL_MS: Final = 5000
 
 @dataclass(frozen=True, slots=True)
 class AcceptLimits:
-    """Limits on a port's connections that have not been handed to their protocol yet."""
+    """Limits on a port's incoming connections that are waiting to be accepted or are in the TLS handshake."""
 
     #: Connections that the kernel queues until they are accepted.
     backlog: int = 128
@@ -52,7 +52,8 @@ async def bind_port(
 ) -> BoundPort:
     """Bind a port without listening yet, so that the node fails early if the port is in use.
 
-    Raises an OSError that names the address, the `settings` that it comes from, and the port's `users`.
+    Raises OSError on failure. Its message includes `users`, which says who connects to the port, and
+    `settings`, the names of the settings that the operator should check.
     """
     bound = None
     try:
@@ -169,9 +170,10 @@ class Acceptor:
             task.add_done_callback(self._tasks.discard)
 
     def _maybe_make_space(self) -> bool:
-        """Close the busiest host's oldest pending handshake, unless it is too new. Return True if closed.
+        """Abort one pending TLS handshake to admit a new connection. Return True if one was aborted.
 
-        Choosing the busiest host keeps a flood from one host from locking out the others.
+        This picks the oldest handshake of the host that has the most, so that a flood from one host cannot
+        lock out others. A handshake that is still within its grace period is not aborted.
         """
         busiest = Counter(host for host, _ in self._opening.values()).most_common(1)[0][0]
         oldest = next(sock for sock, (host, _) in self._opening.items() if host == busiest)
@@ -207,7 +209,10 @@ class Acceptor:
         )
 
     async def _handshake(self, sock: socket.socket) -> TlsLayer | None:
-        """Run the TLS handshake, or return None for plaintext. Raises OSError, or EOFError without data."""
+        """Run the TLS handshake and return the TLS layer, or None if the connection uses plaintext.
+
+        Raises OSError if the handshake fails, and EOFError if the client closes without sending anything.
+        """
         context = self._current_context()
         if context is None:
             return None
@@ -219,7 +224,7 @@ class Acceptor:
             return layer
 
     async def _first_byte(self, sock: socket.socket) -> bytes:
-        """Wait for the first byte, and return it without consuming it. Raises EOFError."""
+        """Wait for the client's first byte and peek at it. Raises EOFError if the client closes first."""
         readable = asyncio.Event()
         self._loop.add_reader(sock.fileno(), readable.set)
         try:

@@ -25,7 +25,10 @@ _WRONG_USAGE: Final = 26
 
 
 def read_file(path: str, *, is_secret: bool) -> bytes:
-    """Return a small file's content. A secret must not be world-readable. Raises ConfigError."""
+    """Return the content of a file of up to 1 MB.
+
+    Raises ConfigError if it is unreadable or larger, or if `is_secret` is set and it is world-readable.
+    """
     try:
         # Without O_NONBLOCK, opening a named pipe would block the event loop.
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
@@ -209,7 +212,10 @@ class _ContextLoader:
 def _test_handshake(
     server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = ""
 ) -> None:
-    """Test the contexts with an in-memory handshake, and set `server.certificate`. Raises ConfigError."""
+    """Validate the certificate at `path` with an in-memory TLS handshake, and set `server.certificate`.
+
+    Raises ConfigError on failure. `usages` (the required key usages) and `ca_path` are only for its message.
+    """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     for context in (server, client):
@@ -233,7 +239,10 @@ def _test_handshake(
 
 
 def _validity_of(certificate: bytes) -> Validity:
-    """Parse a certificate in DER format (RFC 5280 §4.1). Raises ValueError, IndexError."""
+    """Return the validity period, issuer and subject of a DER certificate (RFC 5280 §4.1).
+
+    Raises ValueError or IndexError if it is malformed.
+    """
     signed = _elements(_elements(certificate)[0][1])[0][1]
     # The optional version has the tag 0xA0. The serial number and the algorithm follow.
     issuer, dates, subject = [content for tag, content in _elements(signed) if tag != 0xA0][2:5]
@@ -249,7 +258,7 @@ def _seconds_of(date: bytes) -> int:
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
-    """Split DER into tags and contents."""
+    """Split concatenated ASN.1 DER elements into (tag, content) pairs, without parsing nested elements."""
     elements = []
     pos = 0
     while pos < len(der):

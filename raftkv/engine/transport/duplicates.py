@@ -38,14 +38,15 @@ _EXPIRY_SECONDS: Final = 10
 
 
 class DuplicateDetector:
-    """Tracks which process owns each peer's id, and whether this process is a duplicate itself."""
+    """Detects two processes running with the same node id, whether it is a peer's id or this node's own."""
 
     def __init__(
         self, context: Context, ping: Callable[[int], bool], keep_only: Callable[[int, bytes], None]
     ) -> None:
-        """`ping(node_id)` pings a peer, or returns False if it is not connected.
+        """Create a detector that acts on peer connections through two callbacks.
 
-        `keep_only(node_id, run_id)` disconnects all of the peer's other processes.
+        `ping(node_id)` pings a peer, or returns False if it is not connected. `keep_only(node_id, run_id)`
+        disconnects every process that uses this node id, except the one identified by `run_id`.
         """
         self._context = context
         self._ping = ping
@@ -62,13 +63,17 @@ class DuplicateDetector:
 
     @property
     def isolation(self) -> PeerRefusal | None:
-        """The refusal to send to all peers while this process is isolated as a duplicate, otherwise None."""
+        """The refusal to send to all peers while this process is considered a duplicate of a running member.
+
+        None in normal operation.
+        """
         return PeerRefusal(ISOLATED) if self.rejected_by else None
 
     def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
-        """Return a refusal if `process` may be a duplicate or this process is isolated, otherwise None.
+        """Return the reason to refuse the remote `process`, or None if it may connect.
 
-        If a different process owns the node id, this pings it to check that it is still running.
+        It is refused while an earlier process with the same node id may still be running, which this checks
+        with a ping. All peers are refused while the local process is itself considered a duplicate.
         """
         node_id = process.node_id
         if self.rejected_by:
@@ -89,7 +94,7 @@ class DuplicateDetector:
         return PeerRefusal(reason, RefusalCode.DUPLICATE)
 
     def on_reached(self, process: Endpoint) -> None:
-        """Record a process as the owner of its node id, after this node dialed it and `check` passed."""
+        """Record a successfully dialed peer process as the owner of its node id, unless the id has one."""
         now_s = asyncio.get_running_loop().time()
         self._probation_end_s = min(self._probation_end_s, now_s + _PROBATION_SECONDS)
         if process.node_id not in self._owners:
@@ -97,14 +102,21 @@ class DuplicateDetector:
             self._keep_only(process.node_id, process.run_id)
 
     def on_pong(self, node_id: int) -> None:
-        """Handle a ping response, which proves that the second process claiming `node_id` is a duplicate."""
+        """Handle a ping response from the known process of `node_id`.
+
+        Since that process is alive, the newer process that claimed the same id is recorded as a duplicate.
+        """
         if node_id in self._pings:
             run_id, timer = self._pings.pop(node_id)
             timer.cancel()
             self._duplicates.append(run_id)
 
     def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
-        """Isolate this process if a peer rejects it as a duplicate. End the isolation once its id is free."""
+        """Handle a connection refusal from the peer `node_id`.
+
+        If the peer reports that another process already has this node's id, a newly started process isolates
+        itself from all peers. A later report that the id is unused withdraws that peer's rejection.
+        """
         now_s = asyncio.get_running_loop().time()
         if refusal.code is RefusalCode.VACANT_WITH_LEADER:
             since_s = now_s - _EXPIRY_SECONDS

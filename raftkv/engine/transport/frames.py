@@ -163,7 +163,10 @@ class FrameReader:
         return None, b""
 
     def _read_preamble(self, view: memoryview) -> int:
-        """Check the part of the preamble that has arrived. Return the position of the first frame."""
+        """Validate the magic bytes and version that start a connection. Raises ProtocolError on a mismatch.
+
+        Return the offset of the first frame, or 0 if the preamble is still incomplete.
+        """
         magic = bytes(view[: len(_MAGIC)])
         if not _MAGIC.startswith(magic):
             raise ProtocolError("the peer is not a raftkv node")

@@ -140,7 +140,8 @@ class GrpcNetwork:
 
 
 async def _new_channel(address: Address, ip: str) -> grpc.aio.Channel:
-    """Create a channel for one attempt, so `Link` controls retries and streams cannot block each other."""
+    """Create a gRPC channel to `ip` and the port in `address`, for a single connection attempt."""
+    # Channels are not shared, so that `Link` controls retries and streams cannot block each other.
     scheme = "ipv6" if ":" in ip else "ipv4"
     options = (*_DIALER_OPTIONS, ("grpc.default_authority", join_address(*address)))  # proxies route by it
     return grpc.aio.insecure_channel(f"{scheme}:{quote(join_address(ip, address[1]))}", options)
@@ -203,7 +204,7 @@ class _GrpcPort:
 
 
 class _ReadAhead:
-    """Collects received bytes while the protocol's loop is busy. Runs on gRPC's loop."""
+    """Buffers a gRPC stream's incoming bytes on gRPC's event loop, until the application takes them."""
 
     def __init__(self, rpc: Any) -> None:
         self._rpc = rpc

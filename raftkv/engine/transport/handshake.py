@@ -147,7 +147,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a running node. The body of a WELCOME describes the listener."""
+    """A running node's identity and capabilities, which it sends to its peers in the handshake."""
 
     node_id: _U32
     cluster_id: _ClusterId
@@ -320,7 +320,10 @@ class Authenticator:
     def __init__(
         self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
     ) -> None:
-        """`challenge` is the body of the CHALLENGE. `certificate` is the listener's, if TLS is used."""
+        """Prepare to authenticate one connection with the secrets in `keyring`.
+
+        All signatures cover the listener's random `challenge` message and, with TLS, its `certificate`.
+        """
         #: The secret with which the peer authenticated, or None if it has not.
         self.secret: bytes | None = None
         self._keyring = keyring

@@ -190,7 +190,7 @@ class OutgoingConnection(asyncio.Protocol):
     def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         """Close the connection immediately, discarding the send queue. Idempotent.
 
-        `reason` becomes the result of `ended`. An unfinished handshake raises Refused with it and `refusal`.
+        The `ended` future resolves to `reason`. A pending handshake fails with `Refused(reason, refusal)`.
         """
         transport = self._transport
         self._transport = None
@@ -252,9 +252,9 @@ class Link:
 
         With `ip`, that address is dialed, and the host is never looked up.
 
-        `urgent` is the link of the urgent channel to the same peer. After an attempt has timed out, the next
-        one waits until that link is up. A CPU-starved peer would otherwise split its time among the
-        TLS handshakes of all channels of all nodes, and finish none of them in time.
+        `urgent` is the link that carries heartbeats to the same peer. After a connect timeout, this link does
+        not retry until `urgent` is connected, so that a CPU-starved peer is not overloaded with concurrent
+        TLS handshakes.
         """
         #: Number of connections that failed, were refused or were lost.
         self.conn_errors = 0
@@ -338,7 +338,10 @@ class Link:
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
 
     def maybe_send(self, message: bytes) -> bool:
-        """Queue an encoded message for the next `flush`. Return False if disconnected or it does not fit."""
+        """Queue an encoded message for the next `flush`, and return True.
+
+        Return False if the link is down, the send queue is full or the message is too large.
+        """
         return self.connection is not None and self.connection.send_queue.add(message)
 
     def flush(self) -> None:
@@ -347,7 +350,7 @@ class Link:
             self.connection.flush()
 
     def on_peer_hello(self, run_id: bytes) -> None:
-        """Dial the peer now if there is no connection: it has just connected to this node, so it is up.
+        """Skip the reconnect backoff, because an incoming connection from the peer shows that it is up.
 
         A new `run_id` means that the peer restarted, so any existing connection is dead and is replaced.
         """
@@ -440,7 +443,10 @@ class Link:
         )
 
     async def _pause(self, delay_ms: int) -> bool:
-        """Wait before the next attempt, with jitter. Return True if the peer has connected to this node."""
+        """Sleep for up to `delay_ms`, with jitter, before reconnecting.
+
+        Return True if woken early, for example by an incoming connection from the peer.
+        """
         delay_s = delay_ms * self._context.random.uniform(0.5, 1.0) / 1000
         try:
             async with asyncio.timeout(delay_s):

@@ -94,7 +94,11 @@ class Listener:
         on_hello: Callable[[Hello, str], None],
         keep_only: Callable[[int, bytes], None],
     ) -> None:
-        """`on_hello` is called with the HELLO and the source IP address of each accepted peer."""
+        """Create a listener without opening its port. `run_id` identifies this process.
+
+        `on_hello` is called with the HELLO and the source IP address of each accepted peer.
+        `keep_only(node_id, run_id)` must disconnect all other processes that use that node id.
+        """
         self.context = context
         self.limits = context.limits
         self.duplicates = DuplicateDetector(context, self._maybe_ping, keep_only)
@@ -118,7 +122,7 @@ class Listener:
 
     @property
     def started(self) -> Callbacks:
-        """The callbacks of the started transport. No peer is accepted before they are set."""
+        """The callbacks that were passed to `Transport.start`. Must not be accessed before that call."""
         assert self.callbacks is not None, "a peer was accepted before the transport started"
         return self.callbacks
 
@@ -152,7 +156,10 @@ class Listener:
         return connection.hello.address if connection and connection.hello else None
 
     def _maybe_ping(self, node_id: int) -> bool:
-        """Ping a peer on all channels. Return False if it is not connected, or only its watchdog is left."""
+        """Send a ping on each incoming connection from a peer. Return True if the peer is connected.
+
+        A connection from the peer's separate watchdog process is pinged too, but does not count as connected.
+        """
         channels = [channel for channel in Channel if (node_id, channel) in self._identified]
         for channel in channels:
             self._identified[node_id, channel].ping()
@@ -353,7 +360,7 @@ class IncomingConnection(asyncio.Protocol):
                 self._listener.reject(self, str(error))
 
     def pause_writing(self) -> None:
-        """Pause the application protocol's writes, if any. Peers are only sent the handshake and pings."""
+        """Pause the application protocol's writes, if this is an RPC connection."""
         if self.application is not None:
             self.application.pause_writing()
 

@@ -43,7 +43,7 @@ class MemoryNetwork:
         self._ends: dict[_End, None] = {}
 
     def host(self, name: str) -> Network:
-        """Return the named host's view of the network. `cut` and `reset` take these names."""
+        """Return a `Network` that listens and connects as the host `name`, so that faults can target it."""
         return _Host(self, name)
 
     def cut(self, one: str, other: str) -> None:
@@ -51,24 +51,30 @@ class MemoryNetwork:
         self._cuts.add(frozenset((one, other)))
 
     def heal(self, *hosts: str) -> None:
-        """Heal the partitions that involve all of `hosts` (default: every one), releasing stalled data."""
+        """Heal partitions, and deliver the data that they held back.
+
+        Pass two hosts for the partition between them, one host for all of its partitions, or none for all.
+        """
         self._cuts = {cut for cut in self._cuts if not cut.issuperset(hosts)}
         for end in self._ends:
             end.schedule()
 
     def reset(self, *hosts: str) -> None:
-        """Reset the connections that involve all of `hosts` (default: every one). Data in flight is lost."""
+        """Reset connections, discarding the data in flight.
+
+        Pass two hosts for the connections between them, one host for all of its connections, or none for all.
+        """
         for end in [end for end in self._ends if end.hosts.issuperset(hosts)]:
             end.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Listen as the host in `address`; see `Network`. Raises OSError if the port is in use."""
+        """Listen at an in-memory address, with a new protocol per connection. Raises OSError if in use."""
         return await self.host(address[0]).listen(address, make_protocol, context)
 
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
-        """Connect as the host "unnamed"; see `Network`. Raises OSError if nothing listens at `address`."""
+        """Connect `protocol` to `address`, as the host "unnamed". Raises OSError if nothing listens."""
         await self.host("unnamed").connect(address, ip, protocol, tls)
 
 

@@ -65,7 +65,10 @@ class Context:
     keyring: Keyring = field(default_factory=Keyring)
 
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None) -> None:
-        """Set the accepted secrets and the TLS contexts. Raises ValueError if they are unsupported."""
+        """Set the accepted cluster secrets and the TLS contexts for peer connections.
+
+        Raises ValueError if there are no secrets or too many, or if `tls` is set but the network has no TLS.
+        """
         if not 0 < len(secrets) <= SECRETS_MAX:
             raise ValueError(f"expected 1 to {SECRETS_MAX} secrets, got {len(secrets)}")
         if tls is not None and not self.network.supports_tls:
@@ -80,7 +83,7 @@ class TcpNetwork:
     supports_tls = True
 
     def __init__(self, address_settings: str = "bind and peer_port") -> None:
-        """`address_settings` names the settings to check if listening fails."""
+        """Create the network. If listening fails, the error advises checking `address_settings`."""
         self.resolver = Resolver()
         self._address_settings = address_settings
 

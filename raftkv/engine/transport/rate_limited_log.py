@@ -23,7 +23,10 @@ class RateLimitedLog:
         self._lines: dict[str, tuple[int, int]] = {}
 
     def admit(self, key: str) -> int | None:
-        """Count a log line. Return None to suppress it, or else the number of lines suppressed before it."""
+        """Count a log line against the rate limit for `key`. Return None if the line must be suppressed.
+
+        Otherwise return how many lines with this key were suppressed since the last one that was logged.
+        """
         now_ns = self._clock_ns()
         end_ns, count = self._lines.pop(key, (now_ns, 0))
         if now_ns < end_ns:

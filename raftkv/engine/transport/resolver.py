@@ -88,7 +88,10 @@ class _Name:
         return tuple(dict.fromkeys(self.corrected(self.found) + self.suggested[:1]))
 
     def corrected(self, found: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the addresses `found` by a lookup, preceded by the host's new address if they are stale."""
+        """Return the IP addresses to try, given the DNS result `found`.
+
+        If DNS still returns an address that the host has moved away from, its new address is prepended.
+        """
         is_stale = any(ip in found for ip in self.suggested[1:]) and self.suggested[0] not in found
         return (self.suggested[0], *found) if is_stale else found
 
@@ -142,10 +145,10 @@ class Resolver:
         return name.last_known
 
     def suggest(self, host: str, ip: str) -> None:
-        """Record that `host` connected from `ip`. Unless the host has moved, `ip` is only a fallback.
+        """Record that `host` connected to this node from `ip`, as a hint for resolving that name.
 
-        This lets a node that starts without a name server dial the peers that have dialed it. Behind a
-        proxy the address is wrong, which the handshake detects.
+        The hint is used if DNS is slow, fails, or still returns an address that the host has moved away from.
+        If `ip` belongs to a proxy, the hint is wrong, which the peer handshake detects.
         """
         if _is_ip_address(host):
             return
@@ -155,7 +158,10 @@ class Resolver:
         name.suggested = tuple(dict.fromkeys((ip, *name.suggested)))[:_HISTORY_MAX]
 
     def recent_moves(self) -> tuple[HostMove, ...]:
-        """Return the observed address changes that DNS caches may not reflect yet, oldest first."""
+        """Return (host name, its IP addresses from new to old) for each host whose address changed recently.
+
+        The host that moved last comes last.
+        """
         since_s = time.monotonic() - _CACHED_SECONDS
         moved = sorted((name.moved_s, host) for host, name in self._names.items() if name.moved_s > since_s)
         return tuple((host, self._names[host].suggested) for _, host in moved[-_MOVES_MAX:])

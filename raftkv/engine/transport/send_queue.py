@@ -46,7 +46,10 @@ class SendQueue:
         return True
 
     def take(self) -> bytes:
-        """Dequeue and return the next frames, or b"". Their payload is less than twice `chunk_bytes`."""
+        """Dequeue about one chunk's worth of messages, and return them as encoded frames, or b"" if empty.
+
+        A larger message is split across calls. The total payload is always less than twice `chunk_bytes`.
+        """
         queue = self._queue
         chunk_bytes = self._chunk_bytes
         parts: list[Buffer] = []

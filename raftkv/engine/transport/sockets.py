@@ -47,7 +47,7 @@ def probe_when_idle(transport: asyncio.BaseTransport, *, after_s: int) -> None:
 
 
 def _keep_alive(transport: asyncio.BaseTransport, **options: int) -> None:
-    """Enable keepalive with these TCP options. Does nothing for other sockets."""
+    """Enable TCP keepalive, and set the given TCP socket options. Does nothing for a non-TCP transport."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return

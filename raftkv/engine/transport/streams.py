@@ -10,13 +10,19 @@ from raftkv.engine.transport.handshake import Address
 
 
 class BufferedStream(asyncio.Transport):
-    """One end of a connection. Its protocol writes and closes; its network calls `take`, `receive` and `end`.
+    """An asyncio transport for one end of a connection that has no socket, such as a gRPC stream.
+
+    The underlying network collects outgoing bytes with `take`, and delivers incoming bytes with `receive`.
 
     There is no half-closed state: when one side closes, the other side's protocol loses the connection.
     """
 
     def __init__(self, protocol: asyncio.Protocol, peer: Address, wake: Callable[[], None]) -> None:
-        """`wake` notifies the network when the protocol writes, closes or resumes reading, and on `end`."""
+        """Create a stream that connects `protocol` to the remote address `peer`.
+
+        `wake` is called whenever the network has work to do: data was written, reading resumed, or the stream
+        was closed.
+        """
         super().__init__({"peername": peer})
         self.has_ended = False
         self._protocol = protocol

@@ -88,7 +88,7 @@ class Peer:
     """The links to one peer, one per channel. The object is replaced when the peer's address changes."""
 
     def __init__(self, address: Address, links: list[Link]) -> None:
-        """`links`: one for each channel, in the order of `_OWN_CHANNELS`."""
+        """Group the `links` to the peer at `address`, in this order: urgent, bulk, snapshot, pub/sub."""
         self.address = address
         self.links = links
         # `snapshot` is kept open like the others, not opened on demand: an idle connection costs nothing, and
@@ -97,7 +97,10 @@ class Peer:
         self.urgent.on_timed_out = self._redial
 
     def _redial(self) -> None:
-        """Reconnect the other links after the urgent one times out, to avoid TCP's retransmission backoff."""
+        """Reconnect the bulk, snapshot and pub/sub links, because the heartbeat link has timed out.
+
+        Otherwise TCP's retransmission backoff would keep them stalled after the network recovers.
+        """
         for link in (self.bulk, self.snapshot, self.pubsub):
             link.redial("timed out")
 
@@ -193,7 +196,7 @@ class Transport:
         """Connect to the peers and accept their connections. Call this once, after `listen`.
 
         Only nodes with the same `cluster_id` are accepted. `announced` is the address that this node
-        advertises to its peers. See `Hello` for `origin`.
+        advertises to its peers. `origin` lists the members' ids and addresses as of this node's admission.
         """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
@@ -333,7 +336,10 @@ class Transport:
         }
 
     def busy_targets(self) -> frozenset[BusyTarget]:
-        """Return the currently connected peers, which the watchdog should connect to as well."""
+        """Return the connection details of all connected peers, for this node's watchdog process.
+
+        The watchdog uses them to notify the peers while this node is too busy to respond.
+        """
         own = self._listener.own
         assert own is not None, "the transport has not started"
         return frozenset(
@@ -347,11 +353,14 @@ class Transport:
         return self._listener.incomplete_bytes(node_id, Channel.BULK)
 
     def is_connected(self, node_id: int) -> bool:
-        """True if both message channels to that node are connected."""
+        """True if both outgoing Raft connections to the node, for heartbeats and for entries, are up."""
         return self.status(node_id).is_connected
 
     def running_address(self, node_id: int) -> Address | None:
-        """Return the announced address of this node or a peer. None unless connected both ways."""
+        """Return the peer address that the node `node_id` advertises, which may be this node itself.
+
+        For another node, return None unless there are connections both to and from it.
+        """
         if node_id == self.node_id:
             return self._announced
         return self._listener.announced_by(node_id) if self.is_connected(node_id) else None
@@ -424,7 +433,10 @@ class Transport:
             self._keep_only(sender.node_id, sender.run_id)
 
     def _keep_only(self, node_id: int, run_id: bytes) -> None:
-        """Disconnect a peer's processes other than `run_id`, and immediately redial any link that is down."""
+        """Close the connections with every process that uses `node_id`, except the process `run_id`.
+
+        Links to that node that are down are then redialed immediately.
+        """
         self._listener.keep_only(node_id, run_id)
         for link in self._linked[node_id].links if node_id in self._linked else ():
             link.on_peer_hello(run_id)

@@ -74,7 +74,10 @@ class GroupLog:
             )
 
     def term_at(self, index: int) -> int:
-        """Return the term at `index`, which may be the last compacted entry. No I/O. Raises Compacted."""
+        """Return the term of the entry at `index`, without I/O.
+
+        Also works for the last compacted entry. Raises Compacted for earlier ones.
+        """
         assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
         if index >= self.first_index:
             return self._runs.term_at(index)
@@ -127,11 +130,11 @@ class GroupLog:
 
     @property
     def has_unreclaimed(self) -> bool:
-        """True if entries were dropped since the last `reclaim`."""
+        """True if entries were removed by log compaction, but `reclaim` has not freed their space yet."""
         return self.first_index != self._reclaimed_index
 
     def reclaim(self) -> None:
-        """Free the disk space of the dropped entries; see `LogStore.reclaim`."""
+        """Free the disk space of compacted log entries, by running a RocksDB compaction on their keys."""
         first_index = self.first_index
         with self._writes.recording_corruption("compacting the Raft log"):
             self._database.compact_range(ENTRIES_FIRST, entry_key(first_index))
@@ -150,7 +153,7 @@ class GroupLog:
         self._runs.clear()
 
     def _drop(self, boundary: EntryId, *, end: int) -> None:
-        """Delete the entries below `end`, and move the boundary, in one batch."""
+        """Atomically delete the entries below index `end`, and store `boundary` as the last compacted one."""
         batch = WriteBatch(raw_mode=True)
         self._delete(batch, first=self.first_index, end=end)
         batch.put(BOUNDARY_KEY, boundary_row(boundary))
@@ -198,7 +201,10 @@ class GroupLog:
                 batch.delete(entry_key(index))
 
     def _find_last_index(self) -> int:
-        """Return the index of the last entry. Check that the first entry follows the boundary."""
+        """Return the index of the last stored entry, or of the last compacted entry if the log is empty.
+
+        Raises LogCorrupted if the stored entries do not start right after the last compacted entry.
+        """
         oldest = next(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END), None)
         newest = next(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END, is_reversed=True), None)
         if oldest is None:
@@ -246,7 +252,7 @@ class TermRuns:
     __slots__ = ("_starts", "_terms")
 
     def __init__(self, first: int, end: int, term_of: Callable[[int], int]) -> None:
-        """Find where each term starts in [first, end) by bisection, since even long logs have few terms."""
+        """Index the terms of the log entries [first, end), by binary search with `term_of(index)`."""
         self._starts: list[int] = []
         self._terms: list[int] = []
         while first < end:
@@ -262,7 +268,7 @@ class TermRuns:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def replace_from(self, entries: Sequence[Entry]) -> None:
-        """Record the terms of `entries` (at least one), replacing all from `entries[0].index` on."""
+        """Discard the terms from `entries[0].index` on, and record the terms of `entries` in their place."""
         while self._starts and self._starts[-1] >= entries[0].index:
             del self._starts[-1], self._terms[-1]
         for entry in entries:
@@ -271,12 +277,12 @@ class TermRuns:
                 self._terms.append(entry.term)
 
     def drop_below(self, first: int) -> None:
-        """Remove the entries below `first`. The entry at `first` must be in the range."""
+        """Discard the terms of the entries below index `first`, which must itself be a tracked entry."""
         position = bisect_right(self._starts, first) - 1
         del self._starts[:position], self._terms[:position]
         self._starts[0] = first
 
     def clear(self) -> None:
-        """Remove all entries."""
+        """Discard all recorded terms."""
         self._starts.clear()
         self._terms.clear()

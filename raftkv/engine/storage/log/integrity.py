@@ -44,9 +44,9 @@ def check_integrity(
 ) -> dict[str, int]:
     """Check that a closed log has all synced writes and that its SST files are readable. Read-only.
 
+    Return {WAL file name: length to truncate it to} if a crash left a gap in the unsynced writes, else {}.
     Only about `table_bytes` of the latest SST files are read; the rest must exist and have the right size.
-    If the unsynced writes have a gap, return the length to truncate each write-ahead log to, by file name.
-    For `scratch`, see `open_read_only`. Raises LogCorrupted, StorageFailure.
+    Temporary files go in `scratch`. Raises LogCorrupted if the check fails, and StorageFailure on I/O errors.
     """
     with disk_failures(f"reading the Raft log at {path}"):
         # Avoid `glob`, which silently finds nothing in an unreadable directory.
@@ -72,7 +72,10 @@ def check_integrity(
 
 
 def read_synced_count(path: Path) -> int:
-    """Return the number of synced operations recorded for the log at `path`. Raises LogCorrupted, OSError."""
+    """Return how many puts and deletes were fsynced to the log at `path`, according to its SYNCED file.
+
+    Raises OSError, and LogCorrupted if that file is missing or invalid.
+    """
     file = path / SYNCED_FILE
     try:
         return count_of(read_file(file))
@@ -83,7 +86,10 @@ def read_synced_count(path: Path) -> int:
 def _recoverable(
     path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
-    """Return the number of recoverable log operations, and the WAL lengths that truncate any gap."""
+    """Return (count, cut), where `count` is how many puts and deletes RocksDB can recover without a gap.
+
+    `cut` maps WAL file names to the lengths that end the log before its first gap. It is empty without a gap.
+    """
     wals = list(wal_sizes)
     with open_read_only(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)
@@ -92,7 +98,10 @@ def _recoverable(
         _verify_tables(path, tables, scratch, table_bytes)
 
     def count_after(cut: dict[str, int]) -> int | None:
-        """Return the count that RocksDB recovers from WALs truncated to `cut`, or None if there is a gap."""
+        """Return how many puts and deletes survive truncating each WAL file to its length in `cut`.
+
+        Return None if some writes before the last surviving one are missing.
+        """
         with open_read_only(path, options, what="the Raft log", scratch=scratch, cut=cut) as database:
             count = count_of(database.get(COUNT_KEY))
             replayed_count = database.property_int_value("rocksdb.num-entries-active-mem-table")
@@ -113,7 +122,10 @@ def _recoverable(
 
 
 def _verify_tables(path: Path, database: Rdict, scratch: Path | None, left_bytes: int) -> None:
-    """Check the sizes of all SST files, and verify the latest `left_bytes`. Raises StorageFailure."""
+    """Check the sizes of all SST files, and the checksums of about `left_bytes` of the latest files.
+
+    Raises StorageFailure if a file is missing or corrupt.
+    """
     for table in sorted(database.live_files(), key=itemgetter("end_key"), reverse=True):
         file = path / table["name"].lstrip("/")
         if left_bytes > 0:

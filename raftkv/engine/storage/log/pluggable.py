@@ -118,7 +118,10 @@ class BufferedLog:
         return self
 
     def term_at(self, index: int) -> int:
-        """Return the term at `index`, which may be the last compacted entry. No I/O. Raises Compacted."""
+        """Return the term of the entry at `index`, without I/O.
+
+        Also works for the last compacted entry. Raises Compacted for earlier ones.
+        """
         assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
         if index >= self.first_index:
             return self._runs.term_at(index)
@@ -164,7 +167,7 @@ class BufferedLog:
                 self.hard_state = hard_state
 
     def compact(self, to_index: int) -> None:
-        """Drop any remaining entries up to `to_index`. They must be applied and flushed to the state."""
+        """Drop the entries up to and including `to_index`, which must already be durably applied."""
         if to_index < self.first_index:
             return
         with self._changing():
@@ -198,7 +201,10 @@ class BufferedLog:
         """Do nothing, because this log has no sync marker to make durable."""
 
     def reclaim(self, _is_low: bool = False) -> None:
-        """Delete dropped entries from the storage, even if nothing else is written. Raises StorageFailure."""
+        """Delete compacted entries from the storage now, instead of at the next sync.
+
+        Raises StorageFailure.
+        """
         with self._write_lock:
             if self._stored_boundary != self.boundary and not self._is_closed:
                 self._write()
@@ -267,7 +273,7 @@ class BufferedLog:
             self._tail_first = index
 
     def _entries(self, first: int, end: int) -> Generator[Entry, None, None]:
-        """Yield the entries [first, end), from the storage and then from the tail."""
+        """Yield the entries [first, end): first those in the storage, then those still buffered in memory."""
         with self._lock:
             stored_end = min(end, self._tail_first)
             buffered = self._tail[max(0, first - self._tail_first) : end - stored_end]

@@ -38,7 +38,10 @@ class AnyLogStore(Protocol):
         """Fsync the position saved by `mark_synced`. Blocks; may run on a thread. Raises StorageFailure."""
 
     def reclaim(self, is_low: bool = False, /) -> None:
-        """Free the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
+        """Free the disk space of compacted entries. `is_low` means that the disk is low on space.
+
+        Blocks; may run on a thread. Raises StorageFailure.
+        """
 
     def size_bytes(self) -> int:
         """Return the approximate size of the log on disk. Raises StorageFailure."""

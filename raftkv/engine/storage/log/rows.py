@@ -71,7 +71,7 @@ def hard_state_of(row: bytes | None) -> HardState:
 
 
 def boundary_row(boundary: EntryId) -> bytes:
-    """Encode the id of the last entry that was dropped."""
+    """Encode the term and index of the last compacted log entry as a row with a checksum."""
     return _with_checksum(_PAIR.pack(boundary.term, boundary.index))
 
 
@@ -81,12 +81,15 @@ def boundary_of(row: bytes | None) -> EntryId:
 
 
 def count_row(count: int) -> bytes:
-    """Encode the log's operation count as a row with a checksum."""
+    """Encode `count`, the total number of puts and deletes in the log's database, with a checksum."""
     return _with_checksum(count.to_bytes(8, "big"))
 
 
 def count_of(row: bytes | None) -> int:
-    """Decode the log's operation count. A missing row yields 0. Raises LogCorrupted."""
+    """Decode the total number of puts and deletes in the log's database, or return 0 if `row` is None.
+
+    Raises LogCorrupted if the row is invalid.
+    """
     if row is None:
         return 0
     body = _checked(row)

@@ -117,7 +117,7 @@ class SqliteLog:
                 yield entry_of(index, entry_key(index), row)
 
     def close(self) -> None:
-        """Close the database and the write count file. Raises StorageFailure."""
+        """Close the SQLite connections and the auxiliary `<path>-synced` file. Raises StorageFailure."""
         with self._failures("closing"):
             if self._is_moved():
                 self._writer.close()  # the last connection deletes files, unless it is read-only
@@ -147,7 +147,7 @@ class SqliteLog:
         run("COMMIT")
 
     def _read_summary(self, reader: sqlite3.Connection) -> tuple[int, StoredLog]:
-        """Return the write count and the log metadata from the summary table."""
+        """Read the summary table, and return (number of committed writes, log metadata)."""
 
         def decode(fields: dict[str, Any]) -> tuple[int, StoredLog]:
             hard_state = HardState(*fields["hard_state"])

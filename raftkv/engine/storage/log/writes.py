@@ -16,9 +16,9 @@ from raftkv.engine.storage.rocks import is_data_lost
 
 
 class LogWrites:
-    """Writes to the log's database until the first failure, and keeps the records that `integrity` checks.
+    """Writes and syncs the Raft log's database, counting the writes so that startup can detect lost ones.
 
-    A failed write or fsync leaves the disk in an unknown state, and a retry might falsely report success.
+    After a failed write or fsync, all further writes are rejected: a retry might falsely report success.
     """
 
     def __init__(self, database: Rdict, path: Path) -> None:
@@ -95,7 +95,10 @@ class LogWrites:
 
     @contextmanager
     def recording_corruption(self, action: str) -> Iterator[None]:
-        """Convert errors in the block like `log_failures`, and reject all later writes after LogCorrupted."""
+        """Re-raise disk errors in the `with` block as StorageFailure, or as LogCorrupted if data was lost.
+
+        After LogCorrupted, all writes to the log are rejected. `action` names the operation in the message.
+        """
         try:
             with log_failures(action):
                 yield
@@ -108,7 +111,7 @@ class LogWrites:
             raise self.failure
 
     def _failed(self, action: str, error: Exception) -> StorageFailure:
-        """Record `error` unless an earlier failure is recorded, and return the recorded failure."""
+        """Mark the log as failed because of `error`. Return its first failure, for the caller to raise."""
         failure = failure_of(action, error)
         assert isinstance(failure, StorageFailure), f"{action}: a stalled write failed instead of blocking"
         if is_data_lost(failure):  # RocksDB reports corruption found by a compaction here

@@ -49,14 +49,15 @@ def read_corruption(state_path: Path) -> str:
 
 
 def mark_verified(path: Path) -> None:
-    """Rename the SUSPECT marker to VERIFIED. If a crash undoes this, the files are verified again."""
+    """Record that the files in `path` passed verification, by renaming the SUSPECT marker to VERIFIED."""
+    # No fsync is needed: if a crash undoes the rename, the files are verified again.
     with disk_failures(f"removing {path / SUSPECT_FILE}"):
         (path / SUSPECT_FILE).replace(path / VERIFIED_FILE)
     log.info("the files in %s are readable and intact", real_paths(path), extra={"event": "verified"})
 
 
 class CorruptionRecorder:
-    """Inspects all errors of one state store, and writes a marker if data may be lost. Thread-safe."""
+    """Writes a marker file when an error from the state database indicates corruption. Thread-safe."""
 
     def __init__(self, state_path: Path) -> None:
         self._state_path = state_path
@@ -65,7 +66,10 @@ class CorruptionRecorder:
         self.found: StateCorrupted | None = None
 
     def mark(self, reason: str, name: str = CORRUPT_FILE) -> StateCorrupted:
-        """Durably write the marker `name`, and return the exception to raise. Raises StorageFailure."""
+        """Mark the state as corrupt or suspect, by durably writing `reason` to the marker file `name`.
+
+        Return a StateCorrupted for the caller to raise. Raises StorageFailure if the write fails.
+        """
         with self._lock, disk_failures(f"recording corruption ({reason})"):
             if self.found is None or name == CORRUPT_FILE:
                 make_directory(self._state_path)
@@ -74,13 +78,19 @@ class CorruptionRecorder:
             return self.found
 
     def on_error(self, action: str, error: Exception) -> Exception:
-        """Return the exception to raise. On data loss, mark the state and return StateCorrupted."""
+        """Convert `error`, which occurred during `action`, to a storage exception for the caller to raise.
+
+        If it indicates corrupt or unreadable data, write the SUSPECT marker file and return StateCorrupted.
+        """
         failure = error if isinstance(error, StorageFailure) else failure_of(action, error)
         return self.mark(str(failure), SUSPECT_FILE) if is_data_lost(failure) else failure
 
     @contextmanager
     def watching(self, action: str) -> Iterator[None]:
-        """Convert errors in the block to storage exceptions, and mark the state if data may be lost."""
+        """Re-raise errors in the `with` block as storage exceptions that name `action`.
+
+        If one indicates corrupt or unreadable data, write the SUSPECT marker file and raise StateCorrupted.
+        """
         try:
             yield
         except Exception as error:

@@ -178,7 +178,10 @@ class IncomingSnapshot:
             remove_tree(self.path)
 
     def _kept_bytes(self, file: SnapshotFile) -> int:
-        """Return how much of a file an earlier attempt received. Delete the file if it is too long."""
+        """Return how many bytes of `file` an earlier transfer left on disk.
+
+        A file that is longer than the manifest specifies is deleted, and counts as 0.
+        """
         path = self.files_path / file.name
         if not path.exists():
             return 0

@@ -55,7 +55,7 @@ class StatePointer:
 
 
 def state_number(name: str) -> int:
-    """Return the number of a state directory, which grows with each install, or -1 for any other name."""
+    """Return N for a directory named "state-N", 0 for the initial "state", and -1 for any other name."""
     if name == FIRST_STATE:
         return 0
     found = _INSTALLED.fullmatch(name)
@@ -85,7 +85,10 @@ def save_pointer(data_dir: Path, pointer: StatePointer) -> None:
 
 
 def install(data_dir: Path, pointer: StatePointer, incoming: IncomingSnapshot) -> StatePointer:
-    """Durably make a finished snapshot the current state. Return the new pointer. Raises OSError."""
+    """Durably make a fully received snapshot the current state, and update the STATE file to point to it.
+
+    `pointer` is the old content of that file. Return its new content. Raises OSError.
+    """
     assert incoming.is_finished, "the snapshot is not verified and durable"
     fresh = StatePointer(pointer.next_directory(), incoming.manifest.entry_id)
     os.rename(incoming.files_path, data_dir / fresh.directory)
@@ -104,9 +107,10 @@ def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
 
 
 def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
-    """Return the `incoming/` directory of the snapshot whose install was interrupted after step 1, or None.
+    """Return the `incoming/` directory of a snapshot whose installation was interrupted, or None.
 
-    Raises OSError, and DataDirRefused if any other newer state exists, which means STATE is missing or stale.
+    Such a snapshot's files were moved to a new state directory, but `pointer` still names the old one. Raises
+    OSError, and DataDirRefused if a newer state directory exists that no interrupted installation explains.
     """
     newer = [name for name in os.listdir(data_dir) if state_number(name) > state_number(pointer.directory)]
     if not newer:
@@ -125,8 +129,8 @@ def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
 def clean_up(data_dir: Path, pointer: StatePointer) -> None:
     """Roll back an interrupted install, and remove the temporary files and old states of an earlier process.
 
-    Partly received snapshots are kept so that the transfer can resume. Raises OSError, and DataDirRefused
-    before changing anything.
+    Partly received snapshots are kept so that the transfer can resume. Raises OSError. Raises DataDirRefused,
+    without changing anything, if `pointer` turns out to be stale.
     """
     emptied = unfinished_install(data_dir, pointer)
     if emptied is not None:

@@ -32,11 +32,12 @@ class RecoverableLog(Protocol):
 
 
 def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: EntryId | None) -> None:
-    """Reset the log if an install was interrupted; `installed` is the last entry of the installed snapshot.
+    """At startup, finish any interrupted snapshot installation, and check the Raft log against the state.
 
-    The reset is not synced, since it is repeated after another crash. Raises StorageFailure. Raises
-    LogCorrupted if the log does not reach the last applied entry, which was synced before it was applied.
+    `installed` is the last entry of the latest installed snapshot. If the log does not continue from it, the
+    log is reset to start there. Raises StorageFailure, and LogCorrupted if the last applied entry is missing.
     """
+    # The reset needs no sync, because it is repeated after another crash.
     if installed and needs_reset(group_log, installed):
         _finish_install(group_log, applied, installed)
     if not _holds(group_log, EntryId(applied.term, applied.index)):
@@ -48,15 +49,16 @@ def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: Ent
 
 
 def needs_reset(group_log: RecoverableLog, installed: EntryId) -> bool:
-    """True if the log was not reset after the snapshot that ends with `installed`."""
+    """True if the log needs a reset, as it does not continue from `installed`, a snapshot's last entry."""
     # If the installed entry is below the boundary, it was compacted after the log was reset.
     return installed.index >= group_log.boundary.index and not _holds(group_log, installed)
 
 
 def durable_index_of(boundary: EntryId, installed: EntryId | None) -> int:
-    """Return the index that a state must have reached, given the log's boundary and the installed snapshot.
+    """Return the lowest applied index that an intact state can have.
 
-    This needs checking because RocksDB silently opens an older state if its MANIFEST is truncated.
+    This is the higher of `boundary`, the last compacted entry, and `installed`, the last entry of the latest
+    installed snapshot. Callers check it because RocksDB opens an older state if its MANIFEST is truncated.
     """
     return max(boundary.index, installed.index if installed else 0)
 
@@ -68,7 +70,10 @@ def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:
 
 
 def _finish_install(group_log: RecoverableLog, applied: AppliedState, installed: EntryId) -> None:
-    """Reset the log. Raise LogCorrupted if the log or the state has changed since the install."""
+    """Finish an interrupted snapshot installation, by resetting the log to start after `installed`.
+
+    Raises LogCorrupted if an interruption cannot explain the mismatch between the log and the state.
+    """
     if (applied.term, applied.index) != (installed.term, installed.index):
         raise LogCorrupted(
             installed.index,

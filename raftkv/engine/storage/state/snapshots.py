@@ -73,11 +73,11 @@ def make_checkpoint(kv_store: KvStore, snapshots_path: Path) -> Path:
 
 
 def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
-    """Create a checkpoint, verify its files and compute their digests. At least one entry must be applied.
+    """Create a snapshot of `kv_store` under `snapshots_path`: a verified checkpoint with a manifest.
 
-    The receiver verifies the files too, but it relies on this check when it has to delete its own data
-    before it can receive them. Raises StateCorrupted if the files are corrupt.
+    The store must have applied at least one entry. Raises StateCorrupted if its files are corrupt.
     """
+    # Verify here as well as on the receiver, which may delete its own data to make space for these files.
     path = make_checkpoint(kv_store, snapshots_path)
     try:
         with kv_store.recorder.watching("verifying the snapshot"):
