@@ -141,7 +141,7 @@ def test_write_is_undone_if_its_record_does_not_fit() -> None:
     node = single_node(command_bytes_max=1 << 20)
     talk(node, [b"RPUSH", b"list", b"x" * 600_000])
     refusal, *state = talk(node, "ONCE a 60 LPOP list", "LLEN list", "EXISTS a")
-    assert "exceeds command-bytes-max" in str(refusal)
+    assert "exceed command-bytes-max" in str(refusal)
     assert state == [1, 0]
 
 
