@@ -88,7 +88,7 @@ class Job:
 
 
 class _NotContinued(Exception):
-    """A node's log does not continue the archived timeline. The message gives the reason."""
+    """A node's log does not continue the archived timeline. The message contains the reason."""
 
 
 @dataclass(slots=True)

@@ -119,7 +119,7 @@ def backup(
             "--encrypt-to",
             metavar="KEY",
             envvar="RAFTKV_ENCRYPT_TO",
-            help="Encrypt with this age public key. Repeatable.",
+            help="Encrypt with this age public key. Can be repeated.",
         ),
     ] = None,
     rate: Annotated[
@@ -261,7 +261,7 @@ def restore(
         typer.Option(
             "--supersede",
             metavar="ID",
-            help="Allow --if-new to discard this successor cluster's writes. Repeatable.",
+            help="ID of a previously restored cluster whose writes --if-new may discard. Can be repeated.",
         ),
     ] = None,
     **texts: str | None,

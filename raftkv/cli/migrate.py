@@ -66,7 +66,9 @@ _RoundOption = Annotated[bool, typer.Option("--round-numbers", help="Allow JSON 
 _DirOption = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Scratch directory.")]
 _MatchOption = Annotated[
     list[str] | None,
-    typer.Option("--match", metavar="PATTERN", help="Read only matching keys from an archive. Repeatable."),
+    typer.Option(
+        "--match", metavar="PATTERN", help="Read only matching keys from an archive. Can be repeated."
+    ),
 ]
 _DEFAULT_DIR = Path("raftkv-import")
 

@@ -54,7 +54,7 @@ class Step(NamedTuple):
 
 
 class MustStartOver(AdminError):
-    """The import must restart from a new snapshot. The message gives the reason."""
+    """The import must restart from a new snapshot. The message contains the reason."""
 
 
 def blocker_text(reader: RdbReader, record: Record) -> str:

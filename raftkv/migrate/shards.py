@@ -71,7 +71,7 @@ def slot_owners(slots: dict[int, SlotRanges]) -> list[int]:
 
 
 class Unroutable(Exception):
-    """A command cannot be routed to a single shard. The message gives the reason."""
+    """A command cannot be routed to a single shard. The message contains the reason."""
 
 
 class Router:

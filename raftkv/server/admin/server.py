@@ -86,7 +86,7 @@ def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> 
     """Return the reply to WAIT: the number of replicas that have fsynced the log up to `index`.
 
     On the leader, return None (keep waiting) while that number is below `least`. A follower cannot count
-    replicas. It gives standalone clients the number that any commit guarantees, and cluster clients an error.
+    replicas. It returns the quorum size minus one to standalone clients, and an error to cluster clients.
     """
     reached = engine.replicas_at(index)
     if reached is not None:

@@ -98,7 +98,7 @@ async def complete(
     """Poll a cluster change, such as adding a node, until it succeeds. Return its result, such as the id.
 
     `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if `operation`
-    fails or the wait ends first. A timeout gives the error `late`, or TRYAGAIN if the change has not started.
+    fails or the wait ends first. A timeout returns `late`, or TRYAGAIN if the change has not started.
     """
     outcome: Outcome | None = None
 

@@ -287,7 +287,7 @@ def _describe(
 ) -> Steps:
     """Return `describe(value)` for each value that `path` selects in the document `text`.
 
-    `describe` returns None for a value of the wrong type. A legacy path (without `$`) gives only the first
+    `describe` returns None for a value of the wrong type. A legacy path (without `$`) yields only the first
     result: `no_match` if nothing is selected, and `other_type` if the value has the wrong type. Without
     `is_deep`, the children of a value may be unparsed.
     """

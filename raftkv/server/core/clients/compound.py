@@ -121,7 +121,7 @@ class CompoundCommands:
         return self._router.write((spec,), [args], size_of([args]))
 
     def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> Started:
-        """Start a command such as SORT, which is a read unless it has the STORE option."""
+        """Start a command such as SORT: as a write with STORE, else as its read-only variant `read_form`."""
         may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
             if self._replies.pending:  # in the write queue it would count as a write

@@ -180,7 +180,7 @@ class Multi:
     def submit(self, spec: CommandSpec, queued: Queued) -> Started:
         """Submit the queued transaction as one write, without waiting for earlier replies.
 
-        Return 1 if EXEC has started, else 0, and what the client has to wait for, if anything.
+        Return (number of requests started, what to wait for or None). The number is 1 if EXEC has started.
         """
         command = self._transaction_of(queued).command(queued.key)
         count, wait = self._router.write((spec,), [command], size_of([command]))

@@ -38,7 +38,7 @@ class WriteTimes:
         self._limited_log = RateLimitedLog(log, interval_ms=_LINE_INTERVAL_MS, clock_ns=clock.now_ns)
 
     def deliver(self, result: BatchResult, now_ns: int) -> None:
-        """Send the replies to a stored batch of writes. Record its latency, and log it if it was slow."""
+        """Reply to the clients once their write batch is stored. Record its latency, and log it if slow."""
         batch = result.batch
         was_answered = batch.is_answered
         oldest: OldestWrite | None = batch.oldest

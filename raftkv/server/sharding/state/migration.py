@@ -364,7 +364,7 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
     if step.target == table.shard:
         return Error(f"ERR shard {table.shard} already owns these slots")
     if table.shard_list.find(step.target) is None:
-        return Error(f"ERR shard {step.target} is unknown to shard {table.shard}")
+        return Error(f"ERR shard {step.target} not found in the slot table of shard {table.shard}")
     if step.target in table.shard_list.leaving:
         return Error(f"ERR shard {step.target} is being removed and cannot receive slots")
     move = Move(table.shard, step.target, table.epoch_of(step.slots) + 1, step.slots)

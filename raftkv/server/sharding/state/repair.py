@@ -406,9 +406,9 @@ REPAIR_COMMAND: Final = CommandSpec(
 
 
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
-    """Store the shard list of a repair so that this shard rejects messages from replaced Raft groups.
+    """Store the repaired shard list from `step` so that this shard rejects messages from replaced groups.
 
-    Nothing changes if the stored list is at least as new. Return True if the shard now has the list of
+    Nothing changes if the stored list is at least as new. Return True if it now equals the list in
     `step`.
     """
     if step.shard_list.revision <= table.shard_list.revision:

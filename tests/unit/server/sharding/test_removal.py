@@ -46,7 +46,7 @@ def test_a_removed_shard_reports_its_removal_and_the_others_drop_it(caplog: pyte
     assert len(listed) == 2
     assert shards.ask(1, "RAFT SHARD REMOVE 3", "RAFT SHARD MOVE 3 0 0") == [
         b"OK",
-        "ERR shard 3 is unknown to shard 1",
+        "ERR shard 3 not found in the slot table of shard 1",
     ]
     shards.run(1100)
     shards.ask(1, "PUBLISH channel 2")

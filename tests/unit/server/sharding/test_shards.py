@@ -198,7 +198,7 @@ def test_a_migration_pauses_for_four_times_as_long_as_its_chunk_took(monkeypatch
     [
         ("EVAL return(redis.call('SELECT','1')) 1 key", "not allowed in cluster mode"),
         ("RAFT SHARD MOVE 1 0 5", "shard 1 already owns these slots"),
-        ("RAFT SHARD MOVE 9 0 5", "shard 9 is unknown to shard 1"),
+        ("RAFT SHARD MOVE 9 0 5", "shard 9 not found in the slot table of shard 1"),
         ("RAFT SHARD MOVE 2 5 0", "is greater than end slot"),
         ("RAFT SHARD MOVE 2 5", "syntax error"),
         ("\x00shard step", "unknown command"),
