@@ -143,7 +143,7 @@ class Proposer:
     # -- events -----------------------------------------------------------------------------
 
     def begin_iteration(self) -> bool:
-        """Start a group iteration, and propose the removal of expired data if that was requested.
+        """Start one pass of the Raft group's loop, and propose any requested deletion of expired data.
 
         Return True if commands are still queued because they did not fit into the previous log entry.
         """

@@ -56,7 +56,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Agree:
-    """Decision to agree to the initial members: persist `agreed` and `cluster_version`, then report them."""
+    """Bootstrap decision: persist the initial members (`agreed`) and version, then report both to peers."""
 
     agreed: tuple[tuple[int, bytes], ...]
     #: The initial cluster version: the highest that all members support.

@@ -273,7 +273,7 @@ class Router:
     # -- requests that this node can't serve ------------------------------------------------
 
     def _redirect(self, requests: list[list[bytes]]) -> Started:
-        """Redirect the client to the leader, or wait until there is one."""
+        """Redirect `requests` to the leader. Return (number answered, what to wait for or None)."""
         if not self._must_refuse():
             takes_writes = self._context.takes_writes
             forwards = self._session.is_standalone

@@ -224,7 +224,7 @@ class ReadRunner:
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
         """Resubmit a delayed read. Its earlier leadership check is still valid, and is not repeated.
 
-        `has_memory` is True if it was waiting for reply memory, and False if for other slow reads to finish.
+        `has_memory` is True if the read waited for reply memory, and False if it waited for other slow reads.
         """
         read.has_memory = has_memory
         read.may_be_long = not has_memory

@@ -32,7 +32,8 @@ from raftkv.server.core.session.subscriptions import (
 MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB, no changes were made")
 _NAMES_TOO_LONG: Final = Error("ERR channel names exceed 16 MB in total, no changes were made")
 NO_SHARD_CHANNELS: Final = Error(
-    "ERR shard channels require the cluster port in a sharded cluster; use it, or PUBLISH and SUBSCRIBE"
+    "ERR shard channels require the cluster port in a sharded cluster;"
+    " connect to that port, or use PUBLISH and SUBSCRIBE"
 )
 _TOO_MANY_TO_COUNT: Final = Error(f"ERR this command accepts at most {COUNTED_CHANNELS_MAX} channels")
 
