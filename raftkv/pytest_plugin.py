@@ -87,7 +87,7 @@ def simulation(raftkv_seed: int) -> Simulation:
 
 @pytest.hookimpl(hookwrapper=True)  # a project with an old pluggy could not load `wrapper=True`
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None]:
-    """Let pytest call a plain function in place of the test's coroutine."""
+    """Run an async test inside its `simulation` fixture. If it fails, add the command that reproduces it."""
     if _SEED not in pyfuncitem.fixturenames:
         yield
         return

@@ -74,9 +74,11 @@ def snapshot_steps(
     on_blocker: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
-    """Yield the commands that import an RDB snapshot, resuming after `last`. Raises CorruptFile.
+    """Yield the commands that import an RDB snapshot, resuming after the step `last`.
 
-    An unsupported key is reported to `on_blocker`, and is skipped unless the callback raises.
+    An unsupported key is reported to `on_blocker`, and is skipped unless the callback raises. A key that
+    loses numeric precision is reported to `on_rounding`. Function libraries are included only if
+    `has_functions` is set. Raises CorruptFile if the snapshot is malformed.
     """
     # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count

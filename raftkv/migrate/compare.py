@@ -145,7 +145,7 @@ class _Master(_Server):
 
 
 class _Comparison:
-    """One run of the comparison, and its results."""
+    """Compares all data between a Redis or Valkey source and a raftkv cluster, and collects the results."""
 
     def __init__(self, cluster: ClusterClient) -> None:
         self._cluster = cluster
@@ -208,7 +208,7 @@ class _Comparison:
         return _Server(client, str(address), [range(*each) for each in slots])
 
     async def _at_standalone_port(self, node: Address) -> _Server:
-        """Return a connection to the standalone port of `node`. Only that port has the databases above 0."""
+        """Return a connection to the non-cluster-mode port of `node`, which serves the databases above 0."""
         report = decode_reply(node, await self._cluster.on_node(node, "RAFT", "INFO", "JSON"), NodeReport)
         own = next(each for each in report.members if each.node_id == report.node_id)
         port = own.ports[list(ADDRESS_KINDS).index("tls_standalone" if node.tls else "standalone")]
@@ -279,10 +279,10 @@ class _Comparison:
     async def _compare_keys(
         self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
     ) -> None:
-        """Compare a subset of `keys` between the source `master` and raftkv, and report any differences.
+        """Compare `keys` between the source `master` and the raftkv `target`, and report any differences.
 
-        With `are_gone_in_target`, the subset is the keys that are missing or expired in raftkv. Otherwise it
-        is the keys that exist there.
+        If `are_gone_in_target` is True, compare only the keys that are missing or expired in raftkv.
+        Otherwise compare only the keys that exist there.
         """
         state = master.state
         target_times = zip(keys, await target.expiries(keys), strict=True)

@@ -136,7 +136,7 @@ class KeyCheck:
         return difference
 
     def _is_gone(self, side: int) -> Exchange[bool]:
-        """True if the key has expired on `side`, or is a hash whose fields have all expired."""
+        """True if the key, or every field of its hash, has expired on `side` (SOURCE or TARGET)."""
         if self.state.is_gone(self.source_ms if side == SOURCE else self.target_ms):
             return True
         cursor = b"0"
@@ -315,7 +315,10 @@ class KeyCheck:
         return (yield from self._by_ids("pending entry", _pending_difference, b"XPENDING", self.key, name))
 
     def _by_ids(self, noun: str, difference_of: Callable[[Any, Any], str], *request: bytes) -> Check:
-        """Page through XRANGE or XPENDING on both servers, and compare the items by stream id."""
+        """Page through an XRANGE or XPENDING `request` on both servers. Return the first difference, or "".
+
+        `difference_of` compares two items with the same stream id. `noun` names the item type in the result.
+        """
         count_words = (b"COUNT", self._page_count) if request[0] == b"XRANGE" else (self._page_count,)
         start = b"-"
         while True:

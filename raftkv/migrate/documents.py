@@ -130,7 +130,7 @@ class JsonRewriter:
         return [(step.db, key) for key in keys_of(spec, command)]
 
     async def _read(self, keys: Iterable[_Key], *words: bytes) -> dict[_Key, Any]:
-        """Return the source's reply to the command `words` for each key. Raises AdminError."""
+        """Return the source's reply to the command `words` for each key. An error reply raises AdminError."""
         requests = []
         indexes = {}
         selected_db = None

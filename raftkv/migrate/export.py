@@ -33,7 +33,8 @@ def export_cluster(
 ) -> ExportProgress:
     """Export all data from the cluster at `nodes` to the new RDB file `target`, and return the totals.
 
-    The file includes every write acknowledged before the call. Raises AdminError, StorageFailure.
+    The file includes every write acknowledged before the call. `loader` is the kind of server that will load
+    it. A failure raises AdminError or StorageFailure.
     """
     with _creating(target) as path:
         archive = Archive(str(path.with_name("archive")))
@@ -59,7 +60,7 @@ def temporary_export(
     """Export a restore point to a temporary RDB file in `directory`, optionally filtered by key `pattern`.
 
     The output is deterministic, so an interrupted import can resume from a new export. Raises AdminError,
-    StorageFailure, OSError.
+    StorageFailure or OSError if the backup cannot be restored or the file cannot be written.
     """
     become_owner(directory)
     with contextlib.ExitStack() as stack:

@@ -168,7 +168,7 @@ async def _info(master: Source, *sections: str) -> dict[str, str]:
 
 
 async def _verified(file: BinaryIO, path: Path, limits: Limits, reporter: Reporter) -> RdbReader:
-    """Verify an RDB file's checksum, and return a reader for the file. Raises CorruptFile."""
+    """Return a reader for an RDB file after verifying its checksum. Raises CorruptFile on a mismatch."""
     reader = RdbReader(file, str(path), limits)
     report = partial(reporter.progress, f"verifying {path.name}", unit=BYTES)
     offsets = reader.verify()
@@ -187,7 +187,8 @@ async def read_snapshots(
 ) -> None:
     """Call `consume` with a reader for the source file, or for a fresh snapshot of each source master.
 
-    Snapshots are stored temporarily in `directory`, one at a time. Raises AdminError, CorruptFile, OSError.
+    Snapshots are stored temporarily in `directory`, one at a time. Raises AdminError, CorruptFile or OSError
+    if a snapshot cannot be fetched or read.
     """
 
     async def read(path: Path) -> None:
@@ -219,7 +220,7 @@ def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
 
 
 def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
-    """Report an unsupported key as skipped if --skip-unsupported is set. Otherwise raise AdminError."""
+    """Report the unsupported key that `text` describes. Raises AdminError without --skip-unsupported."""
     if not options.skips_unsupported:
         advice = "" if options.follows else ", and --skip-unsupported skips them"
         raise AdminError(f"{text}. `raftkv import check` lists such keys{advice}")
@@ -401,7 +402,7 @@ class _PartImporter:
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
     async def _apply(self, batch: list[Step], origin: RdbReader | JsonRewriter) -> None:
-        """Apply a batch of imported commands to the cluster.
+        """Apply a batch to the cluster. `origin` is the snapshot's reader or the stream's JSON rewriter.
 
         A batch that is too large or is rejected is retried in halves. Raises AdminError if a single command
         is rejected.
@@ -464,10 +465,10 @@ class _PartImporter:
 async def copy(
     source: Path | Source, target: TargetCluster, options: ImportOptions, reporter: Reporter
 ) -> Imported | None:
-    """Start or resume an import into an empty cluster, and finish it unless `options.follows` is set.
+    """Start or resume an import into an empty cluster. With --follow, keep replicating after the snapshot.
 
-    Return None if another process finished or aborted the import, which is the normal case with `follows`.
-    Raises AdminError, OSError.
+    Return the totals, or None if another process finished or aborted the import, as is normal with --follow.
+    Raises AdminError or OSError if the import fails.
     """
     if isinstance(source, Path):
         source.open("rb").close()
@@ -552,7 +553,7 @@ async def _copy_parts(
     options: ImportOptions,
     reporter: Reporter,
 ) -> int:
-    """Import the remaining data from the positions in `running`, then finish. Return the key count."""
+    """Import the data that the import `running` has not copied yet, then finish it. Return the key count."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
     if not running.parts <= set(names):
@@ -594,9 +595,9 @@ async def _still_running(target: TargetCluster, running: RunningImport) -> Runni
 async def _watch(
     target: TargetCluster, running: RunningImport, parts: list[_PartImporter], reporter: Reporter
 ) -> None:
-    """Report replication lag periodically, and raise ImportEnded when another command ends the import.
+    """Report replication lag periodically, and raise ImportEnded when another process ends the import.
 
-    Without this polling, an import from an idle source would never notice, because it sends no requests.
+    Polling is needed because an importer sends no requests to the cluster while its source is idle.
     """
     lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
     last_sample_s = time.monotonic()
@@ -623,7 +624,7 @@ async def _watch(
 
 
 async def copy_users(source: Source, target: TargetCluster, reporter: Reporter) -> None:
-    """Copy the source's ACL users, overwriting users with the same name. Raises AdminError."""
+    """Copy the source's ACL users, overwriting users with the same name. Raises AdminError on failure."""
     commands = await user_commands(source, target.user, reporter.message)
     for command in commands:
         await target.first.on_any(*command)
@@ -710,7 +711,10 @@ async def _reason_to_wait(source: Source, target: TargetCluster, running: Runnin
 
 
 async def abort(target: TargetCluster) -> str:
-    """Abort the import and delete its keys and functions. Return the source name. Raises AdminError."""
+    """Abort the import and delete its keys and functions. Return the source name.
+
+    Raises AdminError if no import is in progress, or if some shards have already finished it.
+    """
     if (running := await target.running_import()) is None:
         raise AdminError("no import is in progress")
     if running.is_ending:

@@ -168,7 +168,7 @@ async def merge(
 ) -> Imported:
     """Merge the keys from an RDB file or a server into a live cluster.
 
-    Raises AdminError, CorruptFile, OSError. After a failure, each key is either unchanged or fully restored.
+    A failure raises AdminError, CorruptFile or OSError, and leaves each key unchanged or fully restored.
     """
     limits = await target.limits()
     limits = limits._replace(rounds_numbers=options.rounds_numbers, entry_fields_max=_ENTRY_FIELDS_MAX)
@@ -247,7 +247,7 @@ class _Merger:
         self._batch_bytes = 0
 
     async def _send(self, chunks: list[_Chunk], reader: RdbReader) -> list[bytes]:
-        """Apply each chunk on the shard that serves its key, and return the outcomes in any order.
+        """Restore each chunk (all or part of a value) on its shard, and return the outcomes in any order.
 
         An outcome is "done", "expired", "kept" (the key already exists) or "lost" (the temporary key with the
         earlier chunks is gone).
@@ -284,7 +284,7 @@ class _Merger:
         raise AdminError(f"no shard serves key {quoted(chunks[0].key)}; see `raftkv shard list`")
 
     async def _try_on_shard(self, number: int, chunks: list[_Chunk]) -> list[bytes | Exception] | None:
-        """Make one attempt to apply `chunks` on shard `number`, and return the outcome or error of each.
+        """Try once to restore `chunks` (whole or partial values) on shard `number`. Return each reply.
 
         The list ends at the first error. Return None if the shard has no leader or the reply was lost.
         """

@@ -36,7 +36,7 @@ class Shard:
 
 
 async def fetch_shards(cluster: ClusterClient) -> list[Shard]:
-    """Fetch the cluster's shards, ordered by number. Raises AdminError."""
+    """Fetch the cluster's shards, ordered by number. Raises AdminError if the list is incomplete."""
     view = await fetch_view(cluster)
     asked = cluster.node
     if view is None:
@@ -132,14 +132,14 @@ class Router:
 
 
 def _databases_of(name: bytes, db: int, command: Command) -> set[int]:
-    """Return the databases that a command uses if `db` is selected."""
+    """Return the databases that a command uses if `db` is selected. `name` is its lowercase name."""
     if name == b"swapdb":
         return set(map(int, command[1:]))
     return {db, destination_db(name, db, command)}
 
 
 def destination_db(name: bytes, db: int, command: Command) -> int:
-    """Return the database that a command writes to if `db` is selected. `name` must be lowercase."""
+    """Return the database that a command writes to if `db` is selected. `name` is its lowercase name."""
     if name == b"move":
         return int(command[2])
     if name == b"copy" and b"db" in (options := [word.lower() for word in command[3:]]):
@@ -150,7 +150,7 @@ def destination_db(name: bytes, db: int, command: Command) -> int:
 def _by_key(name: bytes, command: Command) -> list[Command]:
     """Split DEL, UNLINK and the MSET variants into one command per key. Other commands are unchanged.
 
-    Conditions are dropped, because a master replicates a conditional command only if it took effect.
+    NX and XX are dropped, because a master replicates a conditional command only if it took effect.
     """
     if name in (b"del", b"unlink"):
         return [[command[0], key] for key in command[1:]]

@@ -43,7 +43,7 @@ class Source:
 
 
 def source_of(url: str, environ: Mapping[str, str]) -> Source:
-    """Parse a source URL, falling back to the environment for the password. Raises ConfigError."""
+    """Parse a Redis URL, taking a missing password from `environ`. Raises ConfigError if it is invalid."""
     parsed = parse_url(url, source="the URL", password_variable=SOURCE_PASSWORD_VARIABLE)
     try:
         tls = client_context(**parsed.tls_files) if parsed.has_tls else None
@@ -81,14 +81,14 @@ class SourceClient(NodeClient):
         return reply
 
     async def info(self, section: str) -> dict[str, str]:
-        """Return the fields of an INFO section. Raises AdminError."""
+        """Return the fields of an INFO section. Raises AdminError if the request fails."""
         return info_fields((await self.call("INFO", section)).decode(errors="replace"))
 
 
 async def masters_of(source: Source) -> list[Source]:
     """Return the Redis Cluster masters that own slots, in slot order, or `[source]` if it is standalone.
 
-    Raises AdminError.
+    Raises AdminError if `source` is unreachable, is a Sentinel, or is in a cluster with no assigned slots.
     """
     with contextlib.closing(SourceClient(source)) as client:
         server = await client.info("server")

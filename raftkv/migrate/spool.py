@@ -59,7 +59,10 @@ class Spool:
     """
 
     def __init__(self, directory: Path, part: str, import_id: bytes) -> None:
-        """Open or create the spool, discarding data from any other import. Raises AdminError, OSError."""
+        """Open or create the spool files named `part`, discarding data from any other import.
+
+        Raises AdminError or OSError if the files are in use or cannot be opened.
+        """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.snapshot_path = directory / f"{part}.rdb"
         self._path = directory / f"{part}.sqlite"
@@ -151,7 +154,7 @@ class Receiver:
         """Prepare to replicate from `master`. After a disconnect, `find_master` returns the current master.
 
         `copied_offset` is the replication offset at which JSON documents were last copied directly from the
-        source, or 0. If the source fails over before the spool reaches it, the import must start over.
+        source, or 0. If the source fails over before that offset is received, the import must start over.
         """
         self._copied_offset = copied_offset
         self._spool = spool

@@ -7,7 +7,7 @@ is reset first, and finishes last. No batch is sent until all shards have the sa
 show which step was interrupted:
 
     if a shard's import state                        the next run
-    has a different id of the same import            resets the shard
+    is from before the import restarted              resets the shard
     belongs to another import (after a restore)      fails until `finish --force` is run
     is missing, and no shard has a position          starts the import on the shard
     is otherwise missing, and the shard has slots    finishes the import on all shards
@@ -49,7 +49,7 @@ class ImportPosition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def place(self) -> tuple[bool, int, int]:
-        """A sort key for import positions, which increases with each imported command."""
+        """A sort key in import order: (snapshot is complete, byte offset, commands done at that offset)."""
         return not self.snapshot, self.offset, self.done_count
 
 
@@ -129,7 +129,7 @@ class TargetCluster:
         return target
 
     async def maybe_refresh(self) -> bool:
-        """Refresh `clients` and `slots`. Return False if the queried node's shard list is incomplete."""
+        """Refresh the shard list and slot map. Return False if the queried node's list is incomplete."""
         if (view := await fetch_view(self.first)) is None:
             return True
         slots = {shard.number: shard.slots for shard in view.shards}
@@ -265,7 +265,7 @@ class TargetCluster:
         return replace(running, positions=positions, stale_ids={})
 
     async def reset(self, running: RunningImport, suffix: bytes) -> RunningImport:
-        """Delete the imported data and positions, and return the restarted import with its new id."""
+        """Delete the imported data, and return the restarted import, whose new id ends with `suffix`."""
         new_id = _first_id(running.id) + b"-" + suffix
         ids = dict.fromkeys(running.positions, running.id) | running.stale_ids
         for number in sorted(ids):

@@ -17,7 +17,8 @@ from raftkv.server.server import build_table
 async def user_commands(source: Source, own_user: str, warn: Callable[[str], None]) -> list[Command]:
     """Return an ACL SETUSER command for each source user that can be copied. Report omissions to `warn`.
 
-    `default` and `own_user` are skipped, since changing them could lock out the import or expose the cluster.
+    The default user and `own_user`, as which the importer authenticates, are skipped, since changing them
+    could lock out the import or expose the cluster.
     """
     with contextlib.closing(SourceClient(source)) as client:
         try:

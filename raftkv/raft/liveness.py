@@ -90,13 +90,13 @@ def tick_due_ns(state: RaftState) -> int:
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:
-    """Follower: restart the election timer, unless the leader has been busy for `busy_ms_max`."""
+    """Follower: restart the election timer on a keepalive from a leader stalled for under `busy_ms_max`."""
     if msg.sender == state.leader_id and state.now_ns - state.leader_message_ns < state.busy_ns_max:
         state.leader_contact_ns = state.election_timer_ns = state.busy_contact_ns = state.now_ns
 
 
 def on_busy_follower(state: RaftState, msg: Busy) -> None:
-    """Leader: count the sender as active in check-quorum, unless it has been busy for `busy_ms_max`."""
+    """Leader: count a stalled follower's keepalive toward check-quorum, for at most `busy_ms_max`."""
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is not None and state.now_ns - _last_contact_ns(leader, progress) < state.busy_ns_max:
@@ -122,12 +122,12 @@ def is_responsive(state: RaftState, progress: Progress) -> bool:
 
 
 def inactive_since_ns(leader: LeaderState, progress: Progress) -> int:
-    """Return the time since which check-quorum considers a follower inactive."""
+    """Return the time of a follower's last activity for check-quorum, including its `Busy` keepalives."""
     return max(_last_contact_ns(leader, progress), progress.busy_until_ns)
 
 
 def awaits_busy_peer(state: RaftState) -> bool:
-    """True if this node is waiting for a busy peer: its leader, or a follower needed for quorum."""
+    """True if the leader, or a follower needed for quorum, reports being stalled by a long task."""
     if state.busy_contact_ns is None or state.now_ns - state.busy_contact_ns >= state.election_timeout_ns:
         return False
     leader = state.leader
@@ -139,7 +139,7 @@ def awaits_busy_peer(state: RaftState) -> bool:
 
 
 def announce_busy(state: RaftState) -> None:
-    """Leader: send `Busy` to all followers. Does nothing in another role."""
+    """If this node is the leader, notify the followers that it is alive but delayed by a long task."""
     if state.leader is None:
         return
     for node_id in state.leader.progresses:

@@ -108,7 +108,7 @@ class RaftLog:
         return max(0, self._cache_bytes - self._cache_bytes_max)
 
     def term_at(self, index: int) -> int:
-        """Return the term of the entry at `index`, 0 for index 0. Raises Compacted."""
+        """Return the term at `index`, 0 for index 0. Raises Compacted if it is no longer known."""
         assert index <= self.last_index, f"index {index} is beyond the last index {self.last_index}"
         position = index - self._cache_first
         if position >= 0:
@@ -145,7 +145,7 @@ class RaftLog:
     def entries(self, first: int, end: int, bytes_max: int) -> list[Entry]:
         """Return entries in [first, end), up to `bytes_max` payload bytes but at least one.
 
-        A read from disk also stops at the first cached entry. Raises Compacted.
+        A read from disk also stops at the first cached entry. Raises Compacted if `first` was compacted.
         """
         assert first < end <= self.last_index + 1, f"invalid range [{first}, {end}), last {self.last_index}"
         start = first - self._cache_first

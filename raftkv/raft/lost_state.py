@@ -27,8 +27,9 @@ from raftkv.raft.types import AppendEntries, Heartbeat, HistoryDiverged, StateLo
 def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     """Follower: raise StateLost or HistoryDiverged if the heartbeat proves that entries were lost.
 
-    Entries from `term_start_index` on have the leader's term. This reveals a divergence even if the leader
-    has compacted the conflicting entries, and would otherwise replace this node's state with a snapshot.
+    Committed entries from `msg.term_start_index` on must have the leader's term. Checking that reveals a
+    divergence even if the leader has compacted the conflicting entries, and would otherwise replace this
+    node's state with a snapshot.
     """
     log = state.log
 
@@ -56,7 +57,7 @@ def check_entries(state: RaftState, msg: AppendEntries) -> None:
 
 
 def checksum_at(log: RaftLog, index: int) -> int:
-    """Return the CRC-32 of an entry's payload; 0 if the entry was dropped."""
+    """Return the CRC-32 of an entry's payload; 0 if the entry was compacted."""
     return crc32(_payload_at(log, index)) if index > log.boundary_index else 0
 
 
@@ -86,9 +87,9 @@ def is_from_stale_leader(state: RaftState, msg: AppendEntries) -> bool:
 
 
 def _conflicts(log: RaftLog, msg: AppendEntries, index_max: int) -> bool:
-    """True if the message shows that the logs differ at `index_max` or before.
+    """True if `msg` shows that the sender's log differs from `log` at or before `index_max`.
 
-    Checking the last index that both have is enough: logs that differ once also differ from there on.
+    Only the highest comparable index is checked, because logs that diverge differ at every later index.
     """
     prev_log_index = msg.prev_log_index
     index = min(index_max, prev_log_index + len(msg.entries))

@@ -39,7 +39,7 @@ class NotCaughtUp(ChangeRefused):
 
 
 class ChangeDeferred(ChangeRefused):
-    """Try again later: another change is in progress, or the leader has not committed in its term yet."""
+    """A membership change must wait, for example for an earlier change or a new leader's first commit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class Membership:
         return all(2 * len(absent.intersection(voters)) < len(voters) for voters in voter_sets)
 
     def is_sole_voter(self, node_id: int) -> bool:
-        """True if this node is the only voter, and so forms a quorum on its own."""
+        """True if `node_id` is the only voter, and so forms a quorum on its own."""
         return self.voters == (node_id,) and self.outgoing in ((), (node_id,))
 
     def staging_of(self, node_id: int) -> Staged | None:
@@ -183,7 +183,7 @@ class MoveMembers:
 
 @dataclass(frozen=True, slots=True)
 class SetDrainPermits:
-    """Issue or revoke drain permits, which allow members to stop."""
+    """A membership change that grants or revokes members' permission to shut down (drain permits)."""
 
     #: (member id, token). The token NO_PERMIT revokes a permit.
     drain_permits: tuple[tuple[int, int], ...]
@@ -216,7 +216,7 @@ def changed(old: Membership, change: MembershipChange) -> Membership:
 
 
 def leave_joint(joint: Membership) -> Membership:
-    """Return the final membership after a joint one."""
+    """Return the membership that ends joint consensus: `joint` without its old voter set."""
     assert joint.is_joint, "the membership is not joint"
     return _trimmed(replace(joint, outgoing=()))
 
@@ -281,7 +281,7 @@ def _without(old: Membership, node_id: int) -> Membership:
 
 
 def _trimmed(membership: Membership) -> Membership:
-    """Return `membership` without the addresses, drain permits and pending replacements of non-members."""
+    """Return `membership` with all leftover references to non-members, such as their addresses, removed."""
     members = membership.member_ids
     return replace(
         membership,

@@ -44,7 +44,7 @@ def joint_value(values: Mapping[int, int], voter_sets: Collection[tuple[int, ...
 def joint_vote_result(votes: Mapping[int, bool], voter_sets: Collection[tuple[int, ...]]) -> VoteResult:
     """Return the state of an election that needs a majority of each voter set in `voter_sets` (Raft §6).
 
-    `votes` holds the replies so far by voter id, True if granted. `voter_sets` is as in `joint_value`.
+    `votes` holds the replies so far by voter id, True if granted. A joint membership has two voter sets.
     """
     results = [
         vote_result([votes[voter] for voter in voters if voter in votes], len(voters))

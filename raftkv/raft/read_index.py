@@ -85,7 +85,7 @@ def is_lease_valid(state: RaftState, now_ns: int) -> bool:
 
 
 def read_index(state: RaftState, context: int) -> None:
-    """Request a read index, which is returned as a ReadState. Raises NotLeader if no leader is known."""
+    """Start a ReadIndex request with the caller's id `context`. Raises NotLeader if no leader is known."""
     if state.role is LEADER:
         _add_read(state, state.node_id, context)
     elif state.leader_id == NOBODY:
@@ -166,7 +166,7 @@ def _add_read(state: RaftState, requester: int, context: int) -> None:
 
 
 def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
-    """Extend the lease and release reads, up to the latest round that a quorum has acknowledged."""
+    """Extend the lease and answer pending reads if a quorum has acknowledged a newer heartbeat round."""
     acked = {node_id: progress.acked_round for node_id, progress in leader.progresses.items()}
     acked[state.node_id] = leader.round
     quorum_round = joint_value(acked, state.voter_sets)

@@ -68,7 +68,7 @@ def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
 
 
 def on_appended(state: RaftState, first_index: int, added: list[MembershipAt]) -> None:
-    """Follower: update the membership after entries from `first_index` on were appended or overwritten."""
+    """Follower: replace the memberships from log index `first_index` on with the newly appended `added`."""
     known = state.memberships
     if known[-1].index < first_index and not added:
         return
@@ -187,7 +187,7 @@ def _transfer_to_successor(state: RaftState, leader: LeaderState) -> None:
 
 
 def _may_start_change(state: RaftState, leader: LeaderState) -> bool:
-    """True if the last change is complete and this leader may start another."""
+    """True if the last membership change is complete and this leader has committed an entry in its term."""
     commit_index = state.log.commit_index
     return (
         not state.membership.is_joint
@@ -216,7 +216,7 @@ def _append(state: RaftState, leader: LeaderState, membership: Membership) -> En
 def _check_majority_is_active(state: RaftState, leader: LeaderState, membership: Membership) -> None:
     """Raise ChangeRefused unless a quorum of the new voters is reachable.
 
-    Raise ChangeDeferred if the quorum depends on a node that holds a drain permit.
+    Raise ChangeDeferred if the quorum depends on a node that has been given permission to shut down.
     """
     voters = membership.voters
     unreachable = [
@@ -236,7 +236,7 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
 
 
 def has_caught_up(state: RaftState, progress: Progress) -> bool:
-    """True if the follower is responsive and has nearly all committed entries."""
+    """True if the follower is responsive and within `promotion_lag_entries_max` of the commit index."""
     lag = state.log.commit_index - progress.match_index
     return (
         progress.state is REPLICATE

@@ -19,13 +19,13 @@ from raftkv.raft.types import LEADER, NOBODY, AppendEntriesReply, EntryId
 
 
 def want_snapshot(state: RaftState, progress: Progress) -> None:
-    """Leader: request a snapshot for this follower."""
+    """Leader: pause log replication to a follower, and ask the driver to send it a snapshot."""
     progress.become_snapshot()
     state.outbox.snapshots_wanted.append(progress.node_id)
 
 
 def maybe_leave_snapshot(state: RaftState, progress: Progress) -> None:
-    """Leader: resume log replication if the log still has all entries that the follower needs."""
+    """Leader: switch a follower from snapshot to log replication if the log has all the entries it needs."""
     if progress.match_index + 1 >= state.log.first_index:
         progress.become_replicate()
 
@@ -50,8 +50,8 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     If the log has the snapshot's last entry, only the commit index changes: later entries may have been
     acknowledged and must stay. Otherwise the log is too short or conflicts with the snapshot, and is dropped.
 
-    A node without a usable state (`RaftCore.stop_applying`) installs the snapshot in both cases. It keeps its
-    log in the first case too:
+    A node without a usable state (`RaftCore.stop_applying`) installs the snapshot in both cases. It must
+    still keep a log that has the snapshot's last entry:
 
     1. The leader takes a snapshot at entry 10, then commits entry 11 together with only this follower.
     2. The follower installs the snapshot, and the leader fails.

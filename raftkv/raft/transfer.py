@@ -72,9 +72,9 @@ def on_leader_tick(state: RaftState) -> None:
 
 
 def keeps_up(state: RaftState, progress: Progress) -> bool:
-    """True if the follower could take over without a noticeable delay.
+    """True if the follower is up to date enough to become the leader without a noticeable delay.
 
-    Under load a distant follower never has all committed entries, so entries in flight count too.
+    Under load a distant follower never has all committed entries, so entries in flight count as received.
     """
     sent_index = progress.next_index - 1 if progress.state is REPLICATE else progress.match_index
     return progress.match_index >= state.leading().term_start_index and sent_index >= state.log.commit_index

@@ -77,7 +77,7 @@ def error_reply(error: ReplicaError) -> bytes:
 
 
 def result_in(reply: bytes) -> bytes:
-    """Return the encoded result in a reply, or raise its error."""
+    """Return the still-encoded return value in a call's `reply`, or raise the exception that it contains."""
     if not reply.startswith(RESULT):
         raise error_in(reply)
     return reply[1:]

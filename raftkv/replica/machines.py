@@ -95,7 +95,7 @@ class LibraryMachine(GroupCallbacks):
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
     def apply_digest(self, entry_id: EntryId, _payload: bytes, /) -> None:
-        """Apply a log entry that requests a checksum of the state as a no-op. `RowMachine` overrides this."""
+        """Mark a consistency check entry as applied without computing a hash. `RowMachine` overrides this."""
         self.apply_empty(entry_id)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
@@ -192,7 +192,7 @@ class RowMachine(LibraryMachine):
         return any(self._uncommitted.expired(time_ms))
 
     def run_cleanup(self, count_max: int) -> None:
-        """Delete up to `count_max` expired Table entries, oldest first, until the log entry is full."""
+        """Delete up to `count_max` expired Table entries, oldest first. Stop if the Raft entry fills up."""
         pending = self._overlay.pending
         for expiry_key in islice(self._uncommitted.expired(self._time_ms), count_max):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
@@ -272,7 +272,11 @@ class RowMachine(LibraryMachine):
     def _run(
         self, view: RowView, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
     ) -> tuple[bytes, Changes]:
-        """Run the command `name` with the encoded arguments `data`. Return its reply and changed rows."""
+        """Run the command `name` with the encoded arguments `data`. Return its reply and changed rows.
+
+        `once` is empty, or holds the idempotency key, retention in ms and call fingerprint. Unless `may_add`
+        is set, a command that grows the state fails with NotDone.
+        """
         context = CallContext(view, time_ms, time_ms)
         state = open_state(self._kind, context)
         try:
@@ -404,7 +408,7 @@ class ByteMachine(LibraryMachine):
             self._size_bytes += len(command)
 
     def needs_cleanup(self, _time_ms: int) -> bool:
-        """Return False, because nothing expires."""
+        """Return False, because a StateMachine has no expiring data to delete."""
         return False
 
     def run_cleanup(self, _count_max: int) -> None:
@@ -448,7 +452,7 @@ class ByteMachine(LibraryMachine):
         return 1
 
     def maybe_store_all(self) -> bool:
-        """Store a snapshot now. Return False if the store is stalled."""
+        """Write a snapshot of the user's machine to disk now. Return False if disk writes are stalled."""
         self._commands_left = 0
         try:
             self.store()

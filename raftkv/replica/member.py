@@ -288,7 +288,7 @@ class ClusterMember(ABC):
         self._stop(reason)
 
     def _restart_engine(self, corruption: RestartNeeded) -> None:
-        """Stop the engine so that `_run` restarts it. Pending writes fail, and other calls keep waiting."""
+        """Trigger an engine restart after data corruption. Pending writes fail; other calls keep waiting."""
         if self._ended.is_set():
             return
         log.error("restarting replica: %s", corruption)
@@ -331,9 +331,9 @@ class ClusterMember(ABC):
             raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
-        """Check that the replica can accept a call, and wake its Raft timer if it is idle.
+        """Check that the replica can accept a call, and resume Raft ticks if they were paused while idle.
 
-        Raises Stopped if it is not running in this process, and RuntimeError if it runs on another loop.
+        Raises Stopped if the replica is not running in this process, and RuntimeError on another event loop.
         """
         self._check_running()
         if asyncio.get_running_loop() is not self._loop:
@@ -407,7 +407,7 @@ class ClusterMember(ABC):
     # -- writes and reads -------------------------------------------------------------------
 
     async def _propose(self, words: list[bytes]) -> bytes:
-        """Submit a command, and return its reply."""
+        """Submit the encoded command `words` to the leader, and wait for its encoded result or error."""
         self._check()
         if not (self._is_started and self._engine.group.is_current):
             await self._wait_for_leader()
@@ -627,7 +627,8 @@ class ClusterMember(ABC):
     async def transfer_leadership(self, to: int = NOBODY) -> int:
         """Transfer leadership to the voter `to`, or else to the most up-to-date follower. Return its ID.
 
-        Raises NotDone or OutcomeUnknown if the target has only just started and cannot take over yet.
+        Raises NotDone or OutcomeUnknown if the transfer fails, for example because the target restarted too
+        recently to start an election.
         """
         return await self._change(b"transfer", b"%d" % to)
 
@@ -657,7 +658,7 @@ class ClusterMember(ABC):
             connection.abort()
 
     async def _serve(self, words: list[bytes], _wait_for_capacity: WaitForCapacity) -> bytes:
-        """Handle the RPC `words` from another process, and return the encoded reply.
+        """Handle an RPC whose operation name and arguments are `words`, and return the encoded reply.
 
         Raises ProtocolError if the request is not a known admin operation, and a ReplicaError if it fails.
         """

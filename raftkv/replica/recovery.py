@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 
 
 async def back_up(node: Node, path: Path, kind: str) -> None:
-    """Write a running node's state to a backup file. Raises NotDone if the node cannot take a snapshot."""
+    """Write a running node's state to a backup file, labeled with `kind` ("replica" or "byte-replica").
+
+    Raises NotDone if the node cannot take a snapshot.
+    """
     disks = node.engine.disks
     if disks.space.is_low:
         raise NotDone(NO_SPACE_TEXT)
@@ -63,7 +66,7 @@ def restore(config: EngineConfig, storage: Storage, path: Path, kind: str) -> No
     """Create a replica's data directory from the backup file at `path`, to bootstrap a new cluster.
 
     Raises ValueError if the replica is not in `config.members`, or if the backup is corrupt or is not from a
-    replica of this `kind`. Raises Stopped if the directory cannot be used.
+    replica of this `kind` ("replica" or "byte-replica"). Raises Stopped if the directory cannot be used.
     """
     if config.listed is None:
         raise ValueError(f"add {config.member.address} to members: only initial members can be restored")

@@ -62,7 +62,7 @@ class StoredRows:
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Rewind the cursor of the expiry index if any of the newly written `row_keys` sort before it."""
+        """Move the start of the next scan for expired entries back to cover the newly written `row_keys`."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
@@ -112,7 +112,7 @@ class RowView:
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
         """Yield the sorted union of the stored keys and the keys of `more`, within [first, end).
 
-        `more` has the rows that the running command has accessed. The caller must skip those it has deleted.
+        `more` has the rows that the running command has accessed. The caller must skip deleted rows.
         """
         unstored = sorted(key for key in more if first <= key < end)
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))

@@ -2,8 +2,9 @@
 
     message   length u32 | MessagePack [number, [word, ...]]
 
-The first word of a request is its operation. The response has the same number, and the reply as its only
-word. Responses may arrive out of order. The replica also sends heartbeats so that clients can detect a hang.
+Words are byte strings, and a request's first word names its operation. The response has the same number, and
+the reply as its only word. Responses may arrive out of order. The replica also sends heartbeats so that
+clients can detect a hang.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class _RpcProtocol(asyncio.Protocol):
         self._timer.cancel()
 
     def _next_message(self) -> tuple[int, list[bytes]] | None:
-        """Pop the next message as (request number, words), or return None if it has not fully arrived.
+        """Pop the next message as (request number, byte string fields), or return None if it is incomplete.
 
         Raises ProtocolError if the message is malformed.
         """
@@ -164,7 +165,7 @@ class RpcClient(_RpcProtocol):
 
     @classmethod
     async def open(cls, address: Address, secrets: Secrets, network: Network, bytes_max: int) -> RpcClient:
-        """Connect to a replica. Raises NotDone if the connection fails."""
+        """Connect to a replica, accepting replies of up to about `bytes_max`. Raises NotDone on failure."""
         connection = cls(bytes_max)
         try:
             await call(

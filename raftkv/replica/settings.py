@@ -57,7 +57,7 @@ class ReplicaConfig(EngineConfig):
 
     @property
     def announced(self) -> Member:
-        """A `Member` with `address` as both its client and its peer address, and no node ID yet."""
+        """This replica as advertised to others: a `Member` with one address for clients and peers, no ID."""
         return Member(NOBODY, *self.address, *self.address)
 
 

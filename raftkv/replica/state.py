@@ -295,7 +295,7 @@ class Method:
             raise TypeError(f"the result does not match the return annotation: {fault}") from None
 
     def result_of(self, reply: bytes) -> Any:
-        """Return the result in a reply, or raise its error."""
+        """Decode this method's return value from `reply`, or raise the exception that the reply contains."""
         try:
             return self._result.decode(result_in(reply))
         except msgspec.DecodeError as fault:

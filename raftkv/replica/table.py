@@ -65,7 +65,7 @@ class Codec:
 
 @dataclass(slots=True)
 class CallContext:
-    """The context of one State method call: its view of the rows, its clocks, and whether it may write."""
+    """The context of one State method call: its storage reader, its clocks, and whether it may write."""
 
     view: RowView
     #: The clocks for `State.now` and for expiration.
@@ -80,13 +80,13 @@ class CallContext:
     _is_preserving: bool = False
 
     def preserve_unknown_members(self) -> None:
-        """Make `encode` preserve stored attributes that this version of the class does not declare."""
+        """Make `encode` preserve stored attributes that the value's current class does not declare."""
         self._is_preserving = True
 
     def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
         """Decode `data`, which is the value stored at `row_key`, or the method's arguments if that is None.
 
-        After `preserve_unknown_members`, attributes that the value's class lacks are saved for `encode`.
+        After `preserve_unknown_members`, undeclared attributes are kept so that `encode` can restore them.
         """
         value = codec.decode(data)
         if codec.has_members and self._is_preserving:

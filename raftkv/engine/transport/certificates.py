@@ -46,7 +46,7 @@ def read_file(path: str, *, is_secret: bool) -> bytes:
 
 
 def read_secret_text(path: str) -> str:
-    """Return the text of a secret file, which must not be world-readable. Raises ConfigError."""
+    """Return the text of a secret file. Raises ConfigError if it is invalid, unreadable or world-readable."""
     try:
         return read_file(path, is_secret=True).decode()
     except UnicodeDecodeError:
@@ -54,7 +54,10 @@ def read_secret_text(path: str) -> str:
 
 
 def read_passwords(path: str) -> tuple[str, ...]:
-    """Return the non-blank lines of a password file, or () if `path` is empty. Raises ConfigError."""
+    """Return the non-blank lines of a password file, or () if `path` is empty.
+
+    Raises ConfigError if the file is unreadable or world-readable, or if its first line is empty.
+    """
     if not path:
         return ()
     first, *others = (line.removesuffix("\r") for line in read_secret_text(path).split("\n"))
@@ -64,7 +67,7 @@ def read_passwords(path: str) -> tuple[str, ...]:
 
 
 def read_password(path: str) -> str:
-    """Return the first line of a file, or "" if `path` is empty. Raises ConfigError."""
+    """Return the first line of a password file, or "" if `path` is empty. Fails like `read_passwords`."""
     return path and read_passwords(path)[0]
 
 
@@ -122,7 +125,7 @@ def common_name(certificate: Mapping[str, Any]) -> str:
 
 
 def load_certificates(config: EngineConfig) -> Certificates:
-    """Load and validate the configured certificates and keys. Raises ConfigError.
+    """Load the configured certificates and keys. Raises ConfigError if one is unreadable or invalid.
 
     Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
     """
@@ -158,7 +161,10 @@ class _ContextLoader:
         self.files: dict[str, list[Validity]] = {}
 
     def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
-        """Return a TLS context with this certificate. With `ca_path`, it verifies the peer's certificate."""
+        """Return a TLS context that presents this certificate and, if `ca_path` is set, verifies the peer's.
+
+        `side` is `ssl.PROTOCOL_TLS_SERVER` or `ssl.PROTOCOL_TLS_CLIENT`.
+        """
         config = self._config
         context = NodeContext(side)
         versions = config.tls_protocols.split()

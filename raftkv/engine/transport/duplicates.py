@@ -1,17 +1,17 @@
 """Rejects a second process with a member's identity, such as one that runs on a cloned disk.
 
-A peer's id is owned by the process that this node last reached by dialing it. A different run id means either
-a restart or a duplicate. Open connections do not show which, because a power loss leaves them half-open, and
-neither does inactivity, because followers send each other nothing. This node therefore pings the owner, and
-rejects the new process until the owner's connections close or a ping times out. If the owner is busy, its
-watchdog responds to the pings.
+A peer's id is owned by the process that this node last reached by dialing it. A different run id (a random id
+per process) means either a restart or a duplicate. Open connections do not show which, because a power loss
+leaves them half-open, and neither does inactivity, because followers send each other nothing. This node
+therefore pings the owner, and rejects the new process until the owner's connections close or a ping times
+out. If the owner is stalled, its watchdog process responds to the pings.
 
 A peer that has just restarted, or is partitioned from the owner, would accept the duplicate, and the two
 could form a second quorum (split brain). A rejected process therefore also isolates itself from all peers. It
-sends only probes until every peer that rejected it reports that the id is vacant.
+sends only probes until every peer that rejected it reports that the id is unused.
 
 Such a peer may never return. Being unreachable proves nothing, because it may be in a partition with the
-owner. Its rejection therefore expires only if a peer that has a leader finds the id vacant, since that peer's
+owner. Its rejection therefore expires only if a peer that has a leader finds the id unused, since that peer's
 side of the partition has a quorum without the owner.
 """
 
@@ -70,9 +70,9 @@ class DuplicateDetector:
         return PeerRefusal(ISOLATED) if self.rejected_by else None
 
     def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
-        """Return the reason to refuse the remote `process`, or None if it may connect.
+        """Return the reason to refuse the remote `process` on `host`, or None if it may connect.
 
-        It is refused while an earlier process with the same node id may still be running, which this checks
+        It is refused while an earlier process with the same node id may still be running, which is checked
         with a ping. All peers are refused while the local process is itself considered a duplicate.
         """
         node_id = process.node_id
@@ -94,7 +94,7 @@ class DuplicateDetector:
         return PeerRefusal(reason, RefusalCode.DUPLICATE)
 
     def on_reached(self, process: Endpoint) -> None:
-        """Record a successfully dialed peer process as the owner of its node id, unless the id has one."""
+        """Record a successfully dialed process as the owner of its node id, unless an owner is known."""
         now_s = asyncio.get_running_loop().time()
         self._probation_end_s = min(self._probation_end_s, now_s + _PROBATION_SECONDS)
         if process.node_id not in self._owners:
@@ -102,7 +102,7 @@ class DuplicateDetector:
             self._keep_only(process.node_id, process.run_id)
 
     def on_pong(self, node_id: int) -> None:
-        """Handle a ping response from the known process of `node_id`.
+        """Handle a ping response from the process that currently owns `node_id`.
 
         Since that process is alive, the newer process that claimed the same id is recorded as a duplicate.
         """

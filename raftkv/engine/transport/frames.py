@@ -152,7 +152,7 @@ class FrameReader:
     def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
         """Parse at most one frame. Return the frame (None if incomplete) and the unread bytes.
 
-        Used for the handshake, which may be followed by unframed data. Raises ProtocolError.
+        Used for the handshake, which may be followed by unframed data. Raises ProtocolError if invalid.
         """
         end = 0
         while end < len(data):

@@ -105,7 +105,7 @@ class GrpcNetwork:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Start a gRPC server that hands each stream to a new protocol; see `Network`. Raises OSError."""
+        """Start a gRPC server that creates a protocol for each stream. Raises OSError if binding fails."""
         # gRPC does not report why it cannot listen, so try binding the port first.
         bound = await bind_port(self.resolver, *address, "address and listen", users="other nodes")
         with bound.socket:
@@ -117,7 +117,7 @@ class GrpcNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
     ) -> None:
-        """Open a stream on a new channel and attach `protocol` to it; see `Network`. Raises OSError."""
+        """Open a gRPC stream to `ip` and attach `protocol` to it. Raises OSError if the connection fails."""
         try:
             check_addresses(address)
         except ProtocolError as error:
@@ -148,7 +148,7 @@ async def _new_channel(address: Address, ip: str) -> grpc.aio.Channel:
 
 
 async def _open_stream(channel: grpc.aio.Channel) -> Any:
-    """Open a stream and wait until the listener accepts it. Raises OSError."""
+    """Open a gRPC stream and wait until the server accepts it. Raises OSError if the connection fails."""
     rpc: Any = channel.stream_stream(f"/{_SERVICE}/Connect")()
     if _ACCEPTED in await rpc.initial_metadata():
         return rpc
@@ -159,7 +159,7 @@ async def _open_stream(channel: grpc.aio.Channel) -> Any:
 
 
 class _GrpcPort:
-    """A gRPC server. `open` and `_accept` run on gRPC's loop."""
+    """A gRPC server for the peer port. Its `open` and `_accept` methods run on gRPC's event loop."""
 
     port: int
     _server: grpc.aio.Server
@@ -257,7 +257,7 @@ class _Pump:
         self.stream.start()
 
     async def run(self, *, is_dialer: bool) -> None:
-        """Move data in both directions until the connection closes."""
+        """Move data in both directions until the stream closes. `is_dialer` is True on the client side."""
         tasks = asyncio.create_task(self._read()), asyncio.create_task(self._write(is_dialer))
         for task in tasks:
             task.add_done_callback(self._on_task_done)

@@ -169,7 +169,7 @@ Origin = tuple[tuple[_U32, Address], ...]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """The handshake message with which a member opens a channel to another member."""
+    """The handshake message with which a member identifies itself after connecting to another member."""
 
     channel: Channel
     sender: Endpoint
@@ -224,7 +224,7 @@ def decode_struct(kind: type[_Struct], payload: Buffer) -> _Struct: ...
 @overload
 def decode_struct(kind: UnionType, payload: Buffer) -> Any: ...
 def decode_struct(kind: Any, payload: Buffer) -> Any:
-    """Decode a msgpack payload as `kind`, a struct class or a union of them. Raises ProtocolError."""
+    """Decode msgpack as `kind`, a struct class or a union of them. Raises ProtocolError if it is invalid."""
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
@@ -234,12 +234,12 @@ def decode_struct(kind: Any, payload: Buffer) -> Any:
 
 
 def new_challenge() -> bytes:
-    """Return the body of a new, random CHALLENGE."""
+    """Return an encoded authentication `Challenge` message with fresh random bytes."""
     return encode_struct(Challenge(token_bytes(_RANDOM_BYTES), VERSIONS))
 
 
 def decode_hello(payload: Buffer) -> Hello:
-    """Decode a HELLO payload, and validate its address and ports. Raises ProtocolError."""
+    """Decode a HELLO payload. Raises ProtocolError if it is malformed or has an invalid address or port."""
     hello = decode_struct(Hello, payload)
     if hello.address is not None:
         check_addresses(hello.address)
@@ -257,7 +257,7 @@ def check_addresses(*addresses: Address) -> None:
 
 
 def decode_refusal(payload: Buffer) -> PeerRefusal:
-    """Decode a REFUSAL payload, and sanitize its reason for logging. Raises ProtocolError."""
+    """Decode a REFUSAL payload, and sanitize its reason for logging. Raises ProtocolError if malformed."""
     refusal = decode_struct(PeerRefusal, payload)
     return PeerRefusal(printable_reason(refusal.reason), refusal.code)
 

@@ -102,9 +102,10 @@ class OutgoingConnection(asyncio.Protocol):
         return not self.is_tls and (tls.is_required or not self._request.has_tried_tls)
 
     async def handshake(self, address: Address, ip: str = "") -> bytes:
-        """Connect, authenticate and return the response. Raises OSError (including TimeoutError) or Refused.
+        """Connect, authenticate and return the payload of the peer's response.
 
         Without `ip`, the host is resolved first. The timeout excludes the lookup and applies per IP address.
+        Raises OSError if the connection fails or times out, and Refused if the handshake fails.
         """
         host = address[0]
         resolver = self._network.resolver
@@ -141,7 +142,7 @@ class OutgoingConnection(asyncio.Protocol):
         await self._network.connect(address, self.ip, self, None)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Set the socket's options and send the preamble. The listener's challenge comes next."""
+        """Set the socket options, and start the handshake by sending the protocol's magic bytes."""
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             self.is_tls = True
@@ -171,7 +172,7 @@ class OutgoingConnection(asyncio.Protocol):
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Resolve `ended` with the reason for the disconnect, and fail the handshake if it is pending."""
+        """Record the reason for the disconnect, and fail the handshake if it is still pending."""
         self._transport = None  # aborting it in here would make asyncio call this again
         self.has_timed_out = isinstance(exc, OSError) and not isinstance(exc, ConnectionError)
         self.end(failure_text(exc) if isinstance(exc, OSError) else "closed by the peer")
@@ -248,9 +249,9 @@ class Link:
         urgent: Link | None = None,
         duplicates: DuplicateDetector | None = None,
     ) -> None:
-        """Connect, and keep reconnecting until `close`. `on_refusal` is called each time the peer refuses.
+        """Connect to `address` with the handshake message `hello`, and keep reconnecting until `close`.
 
-        With `ip`, that address is dialed, and the host is never looked up.
+        `on_refusal` is called whenever the peer refuses. If `ip` is set, it is dialed without a DNS lookup.
 
         `urgent` is the link that carries heartbeats to the same peer. After a connect timeout, this link does
         not retry until `urgent` is connected, so that a CPU-starved peer is not overloaded with concurrent
@@ -313,7 +314,7 @@ class Link:
         await self._connected.wait()
 
     async def close(self) -> None:
-        """Close the connection and stop dialing. Flushed messages are still sent if possible."""
+        """Stop reconnecting, and close the connection once its write buffer drains or a timeout expires."""
         self._is_closing = True
         if self.connection is not None:
             await self.connection.finish()

@@ -127,7 +127,7 @@ class Listener:
         return self.callbacks
 
     async def listen(self, host: str, port: int) -> int:
-        """Open the port and return its number, which is useful if `port` is 0. Raises OSError."""
+        """Open the port (any free one if `port` is 0) and return its number. Raises OSError on failure."""
         self._port = await self.context.network.listen(
             (host, port), lambda: IncomingConnection(self), self.context
         )
@@ -151,7 +151,7 @@ class Listener:
         return 0 if connection is None else connection.incomplete_bytes
 
     def announced_by(self, node_id: int) -> Address | None:
-        """Return the peer address that an accepted peer has announced. None if it is not connected."""
+        """Return the address that a peer advertised in its handshake, or None if it is not connected."""
         connection = self._identified.get((node_id, Channel.URGENT))
         return connection.hello.address if connection and connection.hello else None
 
@@ -166,7 +166,7 @@ class Listener:
         return any(channel is not BUSY for channel in channels)
 
     def keep_only(self, node_id: int, run_id: bytes) -> None:
-        """Close a peer's connections, except those from the process with this run id."""
+        """Close the incoming connections from `node_id`, except those from the process `run_id`."""
         for (peer_id, _), connection in list(self._identified.items()):
             if peer_id == node_id and connection.hello and connection.hello.sender.run_id != run_id:
                 connection.end()
@@ -192,7 +192,10 @@ class Listener:
             del self._identified[hello.sender.node_id, hello.channel]
 
     def on_hello(self, connection: IncomingConnection, hello: Hello) -> bytes | PeerRefusal:
-        """Handle a HELLO. Return the WELCOME payload if accepted, or a refusal. Raises ProtocolError."""
+        """Accept or refuse a peer's handshake. Return the encoded WELCOME response, or the refusal.
+
+        Raises ProtocolError if the two nodes have no protocol version in common.
+        """
         common_version(hello.versions)
         if self.own is None:
             self.on_early_hello(hello)
@@ -221,7 +224,10 @@ class Listener:
         return encode_struct(self.own)
 
     def on_request(self, connection: IncomingConnection, request: PeerRequest) -> bytes | PeerRefusal:
-        """Dispatch a request to its handler. Return the response or a refusal. Raises ProtocolError."""
+        """Dispatch a request to its handler. Return the response or a refusal.
+
+        Raises ProtocolError if the request is invalid or there is no common protocol version.
+        """
         common_version(request.versions)
         if (refusal := self._tls_refusal(connection, request)) is not None:
             self.log_problem(connection, f"refused: {refusal.reason}")
@@ -262,7 +268,7 @@ class Listener:
         return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not connection.is_tls else None
 
     def close_unauthorized(self) -> None:
-        """Close connections whose node, secret or use of TLS is no longer accepted."""
+        """Close connections from peers that are no longer authorized, or use a stale secret or TLS mode."""
         for connection in list(self._identified.values()):
             assert connection.hello is not None, "an identified connection must have a HELLO"
             refusal = self.duplicates.isolation or self.started.check_peer(connection.hello)
@@ -332,7 +338,7 @@ class IncomingConnection(asyncio.Protocol):
         return self._reader.held_bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the preamble and the challenge, and start the handshake timeout."""
+        """Send the magic bytes and the authentication challenge, and start the handshake timeout."""
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         self.address = end_address(transport, "peername") or self.address
         self.host = self.address.rpartition(":")[0]
@@ -420,7 +426,7 @@ class IncomingConnection(asyncio.Protocol):
             self._check_progress()
 
     def _check_progress(self) -> None:
-        """Raise ProtocolError if a chunk takes too long to arrive, which indicates a corrupt length field."""
+        """Raise ProtocolError if a frame takes too long to arrive, which indicates a corrupt length field."""
         reader = self._reader
         before_s = self._received_s
         self._received_s = asyncio.get_running_loop().time()

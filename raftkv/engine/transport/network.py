@@ -43,12 +43,12 @@ class Network(Protocol):
         """The DNS resolver, or None if the network's hosts are not DNS names."""
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
-        """Listen, and hand each connection to a new protocol. Port 0 means any free port. Raises OSError."""
+        """Listen, creating a protocol per connection. Port 0 picks a free port. Raises OSError on failure."""
 
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
     ) -> None:
-        """Make one attempt to connect, and return after `protocol.connection_made`. Raises OSError.
+        """Try once to connect, and return after `protocol.connection_made`. Raises OSError on failure.
 
         `ip` is an address of the host from `resolver`, or the host itself if there is no resolver.
         """
@@ -83,12 +83,12 @@ class TcpNetwork:
     supports_tls = True
 
     def __init__(self, address_settings: str = "bind and peer_port") -> None:
-        """Create the network. If listening fails, the error advises checking `address_settings`."""
+        """Create the network. `address_settings` names the settings to mention in a bind error message."""
         self.resolver = Resolver()
         self._address_settings = address_settings
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Listen on a TCP port, with the keyring's current TLS settings; see `Network`. Raises OSError."""
+        """Listen on a TCP port, using the TLS settings in `context`. Raises OSError if binding fails."""
         keyring = context.keyring
         limits = context.limits
         timeout_s = limits.handshake_timeout_ms / 1000
@@ -104,7 +104,7 @@ class TcpNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
-        """Connect to `ip`, sending the host name for SNI; see `Network`. Raises OSError or ssl.SSLError."""
+        """Connect to `ip`, sending the host name for SNI. Raises OSError if connecting or TLS fails."""
         host, port = address
         await asyncio.get_running_loop().create_connection(
             lambda: protocol, ip, port, ssl=tls, server_hostname=None if tls is None else host

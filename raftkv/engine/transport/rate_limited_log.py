@@ -40,7 +40,7 @@ class RateLimitedLog:
     def warn(
         self, key: str, text: str, level: int = logging.WARNING, *, extra: Mapping[str, object] | None = None
     ) -> None:
-        """Log `text` at `level`, unless the rate limit for `key` is exceeded."""
+        """Log `text` at `level`, unless too many lines with the same `key` were logged recently."""
         if (omitted := self.admit(key)) is not None:
             remark = f" ({omitted} similar lines omitted)" if omitted else ""
             self._log.log(level, "%s%s", text, remark, extra=extra)

@@ -61,7 +61,7 @@ class _Lookup(threading.Thread):
 
 @dataclass(slots=True)
 class _Name:
-    """The lookup results and observed addresses of one host name."""
+    """The DNS results for one host name, and the IP addresses from which that host has connected."""
 
     #: The latest lookup, which may still be running.
     lookup: _Lookup | None = None
@@ -73,7 +73,7 @@ class _Name:
     moved_s: float = float("-inf")
 
     def look_up(self, host: str) -> _Lookup:
-        """Return the running lookup, or start one."""
+        """Return the DNS lookup in progress for `host`, starting one if there is none."""
         if self.lookup is not None and self.lookup.outcome.done():
             if isinstance(outcome := self.lookup.outcome.result(), tuple):
                 self.found = outcome
@@ -169,7 +169,7 @@ class Resolver:
     def adopt_moves(self, moves: tuple[HostMove, ...]) -> None:
         """Merge the IP address changes that a peer observed, unless this node has newer information.
 
-        Without a third node relaying them, two nodes that moved in succession could not find each other.
+        This lets two nodes find each other through a third after both their IP addresses have changed.
         """
         for host, ips in moves[:_MOVES_MAX]:
             name = self._name(host)

@@ -23,7 +23,7 @@ _NONE: Final = "none"
 def read_secrets(config: EngineConfig) -> tuple[bytes, ...]:
     """Return the accepted secrets, the preferred one first, or only NO_SECRET if none is set.
 
-    Raises ConfigError.
+    Raises ConfigError if the secrets are unreadable or invalid.
     """
     path = config.cluster_secret_file
     if not path:
@@ -34,7 +34,7 @@ def read_secrets(config: EngineConfig) -> tuple[bytes, ...]:
 
 
 def _secrets_in(text: str, *, source: str) -> tuple[bytes, ...]:
-    """Parse and validate whitespace-separated secrets. Raises ConfigError."""
+    """Parse whitespace-separated secrets. If they are invalid, raise a ConfigError that names `source`."""
     words = list(dict.fromkeys(text.split()))
     if all(word == _NONE for word in words):
         raise ConfigError("contains no secret; create one with `raftkv secret`", source=source)

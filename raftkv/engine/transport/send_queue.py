@@ -46,7 +46,7 @@ class SendQueue:
         return True
 
     def take(self) -> bytes:
-        """Dequeue about one chunk's worth of messages, and return them as encoded frames, or b"" if empty.
+        """Dequeue about `chunk_bytes` of messages, and return them as encoded frames, or b"" if empty.
 
         A larger message is split across calls. The total payload is always less than twice `chunk_bytes`.
         """

@@ -67,7 +67,7 @@ def unsent_bytes_of(transport: asyncio.WriteTransport) -> int:
 
 
 def read_remaining(transport: asyncio.BaseTransport) -> bytes:
-    """Return the input that the kernel still holds after a reset. Call this only in `connection_lost`."""
+    """Return the unread bytes left in the kernel after a TCP reset. Call only in `connection_lost`."""
     sock = transport.get_extra_info("socket")
     try:
         return b"" if sock is None else os.read(sock.fileno(), _REMAINING_BYTES_MAX)
@@ -162,7 +162,7 @@ def failure_text(error: Exception) -> str:
 class PeerTimer:
     """A timeout for a peer's response that does not count stalls of the local event loop.
 
-    It calls `callback` after `seconds`. The wait is split into steps, so a stall uses up only one step.
+    It calls `callback` after `seconds`. Short timers are chained, so a stall can expire only one of them.
     """
 
     def __init__(self, seconds: float, callback: Callable[[], object]) -> None:

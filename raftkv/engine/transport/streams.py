@@ -86,7 +86,7 @@ class BufferedStream(asyncio.Transport):
             self._protocol.pause_writing()
 
     def close(self) -> None:
-        """Stop reading and writing. The network ends the stream once it has taken the buffered bytes."""
+        """Stop reading and accepting writes. The stream closes once the buffered bytes have been sent."""
         self._is_closing = True
         self._wake()
 

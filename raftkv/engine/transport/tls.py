@@ -58,7 +58,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     async def handshake(
         self, sock: socket.socket, wait_for_time_slice: Callable[[], Awaitable[None]]
     ) -> None:
-        """Perform the TLS handshake, awaiting `wait_for_time_slice` before each step. Raises OSError."""
+        """Perform the server side of the TLS handshake. Raises OSError if it fails.
+
+        `wait_for_time_slice` is awaited before each step, so that the caller can limit the CPU time used.
+        """
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(sock, _RECORD_BYTES):
             await wait_for_time_slice()
@@ -102,8 +105,9 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     ) -> None:
         """Decrypt the complete records, and pass their plaintext to the application in one call.
 
-        After `records_max` non-empty records, reading pauses until the next loop iteration. A forged
-        record, a renegotiation or too many empty records abort the connection.
+        After `records_max` non-empty records, reading pauses until the next loop iteration. A forged record,
+        a renegotiation or too many empty records abort the connection. `is_reset` marks data read after a TCP
+        reset, which is processed even though the socket is closing.
         """
         if self._has_input_ended or (self._raw.is_closing() and not is_reset):
             return
@@ -241,7 +245,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        """Resume reading from the socket, once any deferred records are decrypted."""
+        """Resume reading from the socket, once the backlog of received TLS records is decrypted."""
         self._is_paused = False
         if not self._is_behind:
             self._raw.resume_reading()

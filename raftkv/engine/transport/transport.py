@@ -1,7 +1,7 @@
 """Sends messages to the other nodes of a cluster and receives theirs.
 
-For each peer there are four outgoing connections: one each for URGENT, BULK, SNAPSHOT and PUBSUB.
-The peer opens four more for its messages, and a server's watchdog one for BUSY. The owner of a `Transport`
+For each peer there are four outgoing connections: for heartbeats, entries, snapshots and pub/sub. The peer
+opens four more for its messages, and a server's watchdog process opens a fifth. The owner of a `Transport`
 decides which nodes are peers and may connect, and can change that at any time. Sending never blocks: messages
 that can't be sent are dropped and counted.
 """
@@ -74,7 +74,7 @@ class PeerLinkStatus:
 
 @dataclass(frozen=True, slots=True)
 class BusyTarget:
-    """The details that the watchdog needs to connect to a peer."""
+    """A peer's connection details, for the watchdog process that sends keepalives while this node stalls."""
 
     hello: Hello
     address: Address
@@ -135,8 +135,8 @@ class Transport:
         """Create a transport for the initial `peers`, which must not include this node.
 
         `cluster_version` is the latest cluster version that this node can apply, and `client_ports` are its
-        optional client ports. Both are announced to peers, along with `memory` (in bytes) and `zone`.
-        The default `network` is TCP.
+        optional client ports. Both are announced to peers, along with its `memory` limit in bytes and its
+        `zone`. The default `network` is TCP.
         """
         self.node_id = node_id
         #: The port to listen on. If it is 0, `listen` sets the real one.
@@ -162,7 +162,7 @@ class Transport:
         self._requesting: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> None:
-        """Open the peer port. Raises OSError."""
+        """Open the peer port. Raises OSError if it cannot be bound."""
         self.port = await self._listener.listen(*self._bind)
 
     def register_handler(self, kind: int, on_request: RequestHandler) -> None:
@@ -217,8 +217,8 @@ class Transport:
     def set_peers(self, peers: Mapping[int, Address]) -> None:
         """Replace the peers, which must not include this node.
 
-        Links to removed or moved peers are closed once their queue is flushed. Connections from nodes that
-        are no longer accepted are closed immediately.
+        If a peer was removed or changed its address, the links to it are flushed and closed. Connections from
+        nodes that are no longer accepted are closed immediately.
         """
         assert self.node_id not in peers, "the list of peers contains this node"
         self._peers = dict(peers)
@@ -327,7 +327,7 @@ class Transport:
     def peer_endpoints(self) -> dict[int, Endpoint]:
         """Return each peer's handshake details, such as its cluster version and release, by node id.
 
-        Only includes peers whose urgent channel is connected.
+        Only includes peers to which the heartbeat connection is up.
         """
         return {
             node_id: peer.urgent.listener
@@ -349,7 +349,7 @@ class Transport:
         )
 
     def incomplete_bytes(self, node_id: int) -> int:
-        """Return the bytes received so far of a node's in-flight bulk message, or 0 between messages."""
+        """Return the bytes received of an incomplete message on a peer's log replication connection, or 0."""
         return self._listener.incomplete_bytes(node_id, Channel.BULK)
 
     def is_connected(self, node_id: int) -> bool:
@@ -392,7 +392,8 @@ class Transport:
     async def request_from(self, address: Address, body: bytes, *, kind: int = BOOTSTRAP) -> bytes:
         """Send a request to `address` on a new connection, and return the response. Works before `start`.
 
-        Raises OSError (including TimeoutError) or Refused.
+        `kind` selects the remote handler. Raises OSError if the connection fails or times out, and Refused if
+        the handshake fails or the request is rejected.
         """
         if isolation := self._duplicates.isolation:
             raise Refused(isolation.reason)
