@@ -183,7 +183,7 @@ class Node:
         await _until(lambda: not self.engine.group.has_pending, _DRAIN_SECONDS)
 
     async def transfer_to_successor(self) -> None:
-        """Announce that this node is stopping, and wait up to 2 s for a leadership transfer."""
+        """Mark this node as stopping. If it is the leader, transfer leadership, waiting up to 2 s."""
         group = self.engine.group
         self.engine.health.on_stopping()
         if successor := self.engine.leadership.transfer_to_successor():
@@ -326,8 +326,7 @@ class Node:
     async def _reopen_or_rejoin(self, on_waiting: Callable[[str], None]) -> None:
         """Keep trying to open the data files, until that succeeds or the node has rejoined without them.
 
-        A node that rejoins gets a new id and empty files. `on_waiting` is called with the reason for the
-        wait.
+        A node that rejoins gets a new id and empty files. `on_waiting` receives status messages meanwhile.
         """
         clock = self._environment.clock
         wait_log = WaitLog(on_waiting)
@@ -378,9 +377,9 @@ class Node:
             self._try_to_open()
 
     def _maybe_resume(self, is_last_chance: bool) -> bool:
-        """Try to open the data files again, and return True if they are now open.
+        """Retry opening the log and the state after an earlier failure. Return True if they are now open.
 
-        The attempt is skipped during the retry delay, unless `is_last_chance` is set.
+        The attempt is skipped until the backoff has elapsed, unless `is_last_chance` forces it.
         """
         if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
             self._try_to_open()
@@ -389,7 +388,7 @@ class Node:
     def _note_failure(self, error: BaseException) -> BaseException:
         """Return the exception that the node should exit with after `error`. Thread-safe.
 
-        If reading the log failed, mark the log as suspect and return RestartNeeded.
+        If reading the Raft log failed, flag the log for verification at startup and return RestartNeeded.
         """
         if isinstance(error, StorageFailure | RestartNeeded):
             try:
@@ -408,7 +407,7 @@ class Node:
     def _clear_verified_markers(self) -> None:
         """Remove the marker files that record a recent recovery from a read error.
 
-        A later read error then counts as a new failure, and is verified without delay.
+        While they exist, another read error counts as a recurring fault, which delays file verification.
         """
         with disk_failures(f"removing the marker {VERIFIED_FILE}"):
             for path in (self._data_dir.path, self._data_dir.state_path):
@@ -417,7 +416,7 @@ class Node:
     # -- ticks and peer messages ------------------------------------------------------------
 
     def _run_engine(self) -> None:
-        """Connect to the peers, start the group's `Ticker`, and run the first tick."""
+        """Connect to the peers, start the timer that drives all periodic work, and run its first tick."""
         engine = self.engine
         application = self._application
         ticker = engine.group.ticker
@@ -519,7 +518,7 @@ def _has_final_role(core: RaftCore, node_id: int) -> bool:
 
 
 def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[[int, bytes], None]:
-    """Wrap the peer frame handler `handle` to resume the node's regular ticks before each call."""
+    """Wrap the peer frame handler `handle` so that each call first wakes `ticker` if it is idle."""
 
     def on_frame(sender: int, body: bytes) -> None:
         ticker.on_input()

@@ -110,7 +110,7 @@ class ClientPorts:
     https: int = 0
 
     def standalone_for(self, *, is_tls: bool) -> int:
-        """Return the standalone port to which a client is sent, or 0 if there is none.
+        """Return the port to advertise to a Redis client that is not cluster-aware, or 0 if there is none.
 
         A client that uses TLS is never sent to a port without TLS.
         """

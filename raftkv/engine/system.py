@@ -90,8 +90,8 @@ class ThreadUsage:
     def of_main_thread(cls, pid: int) -> ThreadUsage:
         """Return the counters for the main thread of a process. Raises OSError if the process has exited.
 
-        macOS hides the threads of other processes and reports sleeping processes as running, so only the CPU
-        time of the whole process counts as work there.
+        macOS hides the threads of other processes and reports sleeping processes as running, so there the
+        result only holds the whole process's CPU time and whether the process is stopped.
         """
         if IS_LINUX:
             return cls.of(Path(f"/proc/{pid}/task/{pid}"))

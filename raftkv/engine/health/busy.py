@@ -1,4 +1,4 @@
-"""Sends `Busy` messages to peers from the watchdog process while the node's event loop is blocked by work."""
+"""Sends `Busy` keepalives from the watchdog process to peers while a long task blocks the event loop."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class BusySender:
         self._loads_count: int | None = None
 
     async def adopt(self, setup: WatchdogSetup) -> None:
-        """Use the node's current secrets and certificates, and connect to its current peers."""
+        """Apply the secrets and TLS settings in `setup`, and connect to exactly the peers that it lists."""
         tls = self._context.keyring.tls
         if setup.config.tls_cluster == "no":
             tls = None
@@ -64,7 +64,7 @@ class BusySender:
             )
 
     def send(self, term: int, leader_id: int) -> None:
-        """Send `Busy` to all peers if this node is the leader, or only to the leader otherwise."""
+        """Send a `Busy` keepalive to all peers if this node is the leader, otherwise only to the leader."""
         for target, link in self._links.items():
             node_id = target.hello.sender.node_id
             to = target.hello.to

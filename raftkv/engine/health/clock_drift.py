@@ -76,7 +76,7 @@ class ClockDriftDetector:
         return self._now_ns + self._gap_ns_max + TICK_NS
 
     def check(self) -> Fault | None:
-        """Compare the clock with its references, and return the fault, if any. Called on every tick.
+        """Compare the monotonic clock with other kernel clocks on each tick. Return the fault, or None.
 
         Raises ClockBroken if the clock jumped back by more than a second.
         """

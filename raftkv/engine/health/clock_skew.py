@@ -1,8 +1,8 @@
 """Detects wall-clock skew between members, and a cluster time that is ahead of the majority's clocks.
 
 Only the leader has the necessary readings; see `LogClock`. A delayed reply looks like a slow clock, so only
-replies to recent contact rounds are used, whose delay must be below the warning threshold. Clocks are not all
-corrected simultaneously, so the reported skew is the smallest of the last five samples.
+replies whose round-trip time is below the warning threshold are used. Clocks are not all corrected
+simultaneously, so the reported skew is the smallest of the last five samples.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     leader                                       every node
       proposes a DIGEST entry, with the     ->   stores it in a row, takes a view of its rows at that entry,
-        first key of a range                     and slowly digests a given amount of them
+        first key of a range                     and slowly hashes a given amount of data from that key
       requests the digests                  ->   replies with its digest and the key at which it stopped
       proposes the next DIGEST entry, with the results so far
 
@@ -72,10 +72,10 @@ class Digest(Struct, frozen=True, array_like=True):
 
 
 def _without_majority(state: Comparison, results: Mapping[int, object]) -> Comparison:
-    """Return `state` updated for a key range on whose digest no trusted majority agrees.
+    """Return `state` updated for a key range in which the digests do not show whose data is correct.
 
-    `results` maps node ids to digests. Nothing changes if all nodes agree, apart from those already suspected
-    of corruption. Nodes that appear to have copied a suspect's data become suspects too. If there are none,
+    `results` maps node ids to digests. If only nodes already suspected of corruption differ, nothing changes.
+    Otherwise, nodes that appear to have installed a suspect's snapshot become suspects too. If no node did,
     all nodes in `results` are marked as disputed.
     """
     others = results.keys() - state.suspects
@@ -129,18 +129,18 @@ class CorruptionCheck:
         self._update_quarantine()
 
     def on_request(self, _request: bytes) -> bytes:
-        """Return this node's encoded `Digest` for the leader, or one with index 0 if it is not ready."""
+        """Return this node's encoded hash of the key range being compared, or `Digest(0)` if not ready."""
         return msgpack.encode(self._answers.get(self._node_id, Digest(0)))
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic time at which to hash more rows: immediately while confirming a mismatch."""
+        """The monotonic time to hash more rows. NOW_NS (every tick) while a data mismatch is rechecked."""
         if self.comparison.is_urgent:
             return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
 
     def on_tick(self) -> None:
-        """Advance the local digest and, on the leader, the comparison across replicas.
+        """Hash the next batch of local rows and, on the leader, collect and compare all replicas' hashes.
 
         Raises StateCorrupted if this node's data is confirmed to be corrupt.
         """
@@ -160,7 +160,7 @@ class CorruptionCheck:
                 self._lead(now_ns - self._taken_ns)
 
     def _take(self, pending: PendingDigest, now_ns: int) -> None:
-        """Switch to hashing the key range of a newly applied DIGEST entry, abandoning the previous range.
+        """Start hashing the next key range, which the leader selected in a newly applied DIGEST log entry.
 
         Raises StateCorrupted if the entry confirms that this node's data is corrupt.
         """
@@ -188,7 +188,7 @@ class CorruptionCheck:
         return node_id in state.suspects and state.snapshot_indexes[node_id] == self._snapshot_index
 
     def _update_quarantine(self) -> None:
-        """Quarantine this node if its data is suspect, unless that could make the cluster unavailable."""
+        """Stop serving data while this node is suspected of corruption, if other voters can take over."""
         state = self._applied_comparison()
         core = self._group.core
         is_suspect = self._is_suspect(state)
@@ -225,7 +225,7 @@ class CorruptionCheck:
         """As the leader, take the next step of the consistency check.
 
         Start a new pass over all keys, request the missing digests of the current key range, or compare the
-        collected digests. `age_ns` is the time since the last DIGEST entry.
+        collected digests. `age_ns` is the time since the check's latest log entry was applied.
         """
         state = self.comparison
         core = self._group.core
@@ -277,7 +277,7 @@ class CorruptionCheck:
         return replace(state, first=b"", ranges_count=0, matching=members, mismatched=frozenset())
 
     def _note_snapshots(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
-        """Return `state` without earlier results for nodes that were removed or installed a new snapshot."""
+        """Return `state` minus the results of removed nodes and of nodes with a new snapshot in `found`."""
         members = self._group.core.membership.member_ids
         before = {each: state.snapshot_indexes.get(each, 0) for each in members}
         indexes = before | {each: answer.snapshot_index for each, answer in found.items()}
@@ -302,7 +302,7 @@ class CorruptionCheck:
         return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing
 
     def _after_range(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
-        """Compare the nodes' digests of the current range, and return the updated comparison state."""
+        """Compare one key range's digests, given by node id in `found`, and return the updated `state`."""
         state = self._note_snapshots(state, found)
         results = {each: (answer.digest, answer.end) for each, answer in found.items()}
         votes = Counter(results[each] for each in self._group.core.membership.voter_ids.intersection(found))
@@ -339,7 +339,7 @@ class CorruptionCheck:
         )
 
     def _propose(self, state: Comparison) -> None:
-        """Propose `state` as the next DIGEST entry, and log new mismatches. `_lead` retries on failure."""
+        """Try to replicate the check's progress, `state`, as a DIGEST log entry. Log any new mismatches."""
         core = self._group.core
         if not self._group.maybe_propose(msgpack.encode(replace(state, index=core.last_index + 1)), DIGEST):
             return

@@ -3,7 +3,7 @@
 A failed disk write stops a node, and disks that hold the same log fill up together, so client writes are
 rejected with a definite error well before that. While space is LOW, only commands that may add data are
 rejected, and `group.compaction` reclaims the space of deleted data. While it is FULL, all writes are
-rejected. The state machine may still remove expired data, which could not be read as missing otherwise.
+rejected. Expired data may still be deleted, because reads cannot report it as missing until then.
 
 * Followers report their disk pressure to the leader. The group is LOW (or FULL) if the leader is, or if the
   unaffected voters are not a quorum. The leader reports the result to the followers.
@@ -111,7 +111,7 @@ class DiskSpaceMonitor:
         return entry.index > core.commit_index and not core.has_entry(EntryId(entry.term, entry.index))
 
     def on_tick(self, report: GroupHealth) -> None:
-        """Sample free space every second or after heavy writes, and update the write restrictions."""
+        """Sample free space if due, and restrict writes based on the result and the leader's `report`."""
         space = self.space
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
@@ -148,7 +148,10 @@ class DiskSpaceMonitor:
         )
 
     def _decide(self, *, is_regular: bool) -> None:
-        """Compute the group's disk pressure and maximum write size, and apply them to the write queue."""
+        """Compute the group's disk pressure and maximum write size, and apply them to the write queue.
+
+        `is_regular` is True once a second. The leader then also offers snapshots to followers that are FULL.
+        """
         group = self._group
         writes = self._group.writes
         now_ns = group.clock.now_ns()

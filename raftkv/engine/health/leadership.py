@@ -152,7 +152,7 @@ class Leadership:
         return evidence.better_ns >= needed_ns
 
     def _may_transfer(self, fault: Priority, now_ns: int) -> bool:
-        """True if a successor could win an election, and the retry delay since the last attempt is over."""
+        """True if a successor could be elected, and the transfer retry delay for `fault` has elapsed."""
         core = self._group.core
         # Each vote needs an fsync. While this node's disk is stalled, a peer's current fsync may hang too.
         is_stalled = self._disk.is_stalled

@@ -135,7 +135,7 @@ class HealthMonitor:
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic deadline for the next tick: immediately during an fsync or while tracking a fault."""
+        """The monotonic time by which `on_tick` must run. NOW_NS (every tick) during an fsync or a fault."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
         return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns
@@ -162,7 +162,7 @@ class HealthMonitor:
     def check_clock(self) -> None:
         """Check the clock for jumps and drift, and disable or re-enable lease reads accordingly.
 
-        Called on every tick and before each vote. Raises ClockBroken.
+        Called on every tick and before each vote. Raises ClockBroken if the clock jumped back by over 1 s.
         """
         detector = self._clock_drift
         core = self._group.core

@@ -60,8 +60,8 @@ class SlowDiskDetector:
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Update this node's typical fsync latency, and set `is_slow` if it stays far above the majority's.
 
-        Followers take the majority's latency from the leader's `report`. Time after the last fsync does not
-        count toward the duration of a slowdown.
+        Followers take the majority's latency from the leader's `report`. A slowdown is timed only up to the
+        latest fsync, so idle time after that does not extend it.
         """
         disk = self._disk
         self.sync_ms = disk.typical_sync_ms
@@ -104,14 +104,13 @@ class SlowDiskDetector:
 class StarvationDetector:
     """Detects an event loop that mostly waits for a CPU, for disk reads, or for other application threads.
 
-    No election would replace such a leader, because the watchdog reports it as busy, and each of its
-    infrequent ticks restarts `busy_ms_max`.
+    No election would replace such a leader, because its watchdog process keeps sending keepalives.
 
-    A leader is starved if it spends most of its time in late ticks with less than 10% of a CPU. A follower
-    has less work and must be clearly healthier, so two late ticks in five seconds with less than 25% suffice.
+    A leader is starved if, most of the time, its timer ticks are late and it gets under 10% of a CPU. The
+    test for followers, which have less work, is stricter: two late ticks in 5 s with under 25% of a CPU.
 
-    A follower cannot test for waits that only affect a leader, such as disk reads by commands, so a starved
-    leader stays marked after it loses leadership. Otherwise leadership would rotate every 30 seconds.
+    Some waits, such as disk reads by commands, affect only a leader, so a former leader still counts as
+    starved for a while. Otherwise leadership would rotate every 30 seconds.
     """
 
     def __init__(self, group: Group) -> None:
@@ -125,7 +124,10 @@ class StarvationDetector:
         self.is_starved = False
 
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
-        """Measure the event loop's CPU share since the last tick, and update `is_starved`."""
+        """Measure the event loop's CPU share since the last tick, and update `is_starved`.
+
+        If the leader's `report` says that it is starved, a follower spins briefly to test its own CPU share.
+        """
         group = self._group
         used_ns = group.clock.cpu_ns()
         gap_ns = now_ns - self._ticked_ns
@@ -154,8 +156,8 @@ class StarvationDetector:
 class CommitStallDetector:
     """Measures how long the leader's oldest uncommitted entry has made no progress toward a quorum.
 
-    A node makes progress while it is *storing* entries: receiving a message, or running an fsync that is not
-    hung. Slow links and slow disks are therefore not stalls, however large the entry. Neither is a busy peer.
+    Receiving a message and running an fsync that is not hung both count as progress, so slow links and slow
+    disks are not stalls. Time spent waiting for a peer whose event loop is running a long task is excluded.
     """
 
     def __init__(self, group: Group, disk: DiskStallDetector, links: Transport) -> None:
@@ -180,7 +182,7 @@ class CommitStallDetector:
         return self.waited_ns >= self.limit_ns
 
     def on_tick(self, now_ns: int, *, is_leader: bool) -> None:
-        """Sample replication progress, update `is_storing` and `waited_ns`, and log a new stall."""
+        """Record whether this node is storing entries. On the leader, also time and log commit stalls."""
         core = self._core
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
@@ -208,7 +210,7 @@ class CommitStallDetector:
         """True if a leader change might resolve the commit stall.
 
         The responsive followers with usable disks must be a quorum without this node, and one of them must be
-        missing the entry even though it is neither storing entries nor waiting for a snapshot.
+        missing the next entry to commit, although it is neither storing entries nor waiting for a snapshot.
 
         Otherwise a new leader would stall too, and could not even serve reads (Raft §8).
         """

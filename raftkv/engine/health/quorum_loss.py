@@ -45,7 +45,7 @@ class QuorumLossDetector:
         return "waiting for a leader"
 
     def on_second(self) -> None:
-        """Update the unreachable voters. Log an ongoing outage every 30 s, and log when quorum returns."""
+        """Determine which voters are unreachable. Log an outage every 30 s, and log when quorum returns."""
         now_ns = self._group.clock.now_ns()
         was_missing = bool(self._missing)
         if self._since_ns is None:

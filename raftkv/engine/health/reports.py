@@ -1,4 +1,4 @@
-"""Health reports that are piggybacked on heartbeats and their replies. Raft reads only the priority."""
+"""Health reports piggybacked on heartbeats and their replies. Raft uses only the leadership priority."""
 
 from __future__ import annotations
 

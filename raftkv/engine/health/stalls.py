@@ -39,7 +39,7 @@ class DiskStallDetector:
     """Measures the latency of Raft log fsyncs, and detects fsyncs that hang."""
 
     def __init__(self, clock: Clock, settings: RuntimeSettings, written_bytes: Callable[[], int]) -> None:
-        """`written_bytes` returns the total number of bytes written to the log so far."""
+        """Create the detector. `written_bytes()` returns the total bytes written to the Raft log so far."""
         self._written_bytes = written_bytes
         #: That total when the latest fsync started, and its growth since the previous fsync.
         self._begun_bytes = written_bytes()

@@ -7,7 +7,7 @@ Verification runs concurrently with recovery from peers, because all nodes may h
 * With an unreadable log or metadata file, it does not vote. `Node` keeps trying to open the files, and after
   GRACE_NS also asks to rejoin with a new id.
 
-A faulty disk may pass verification and fail again. After such a *relapse*, peer recovery gets a head start.
+If reads fail again soon after verification (a *relapse*), it is delayed in favor of recovery from peers.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ HEAD_START_NS: Final = 15_000_000_000
 
 
 def retry_pause_ns(failing_ns: int) -> int:
-    """Return the delay before retrying verification: a quarter of the outage so far, from 0.25 s to 60 s."""
+    """Return the retry delay after reads have failed for `failing_ns`: a quarter of it, from 0.25 to 60 s."""
     return min(max(250_000_000, failing_ns // 4), 60_000_000_000)
 
 
@@ -58,7 +58,7 @@ class StateVerifier:
         self._tables: list[Path] | None = None
 
     def start(self) -> None:
-        """Start verifying in the background, and restart the node if its state turns out to be intact.
+        """Start verifying the state files in the background. If they are intact, restart to use them again.
 
         Verification stops if a snapshot replaces the state first.
         """
@@ -74,10 +74,10 @@ class StateVerifier:
             self._tables = verify_table_list(self._path, self._durable_index)
 
     def _continue(self, failure: StorageFailure | None = None) -> None:
-        """Take the next verification step. `failure` is the previous step's error, if any.
+        """Verify the next state file, or schedule a retry if the previous attempt ended in `failure`.
 
-        Verify the next file, or retry later after a failure. Raises RestartNeeded once all files have passed.
-        A sole voter cannot resync, so it raises on any failure other than a read error.
+        Raises RestartNeeded once all files have passed. A sole voter cannot resync, so it retries only read
+        errors: it raises DataDirRefused for corruption, and re-raises any other `failure`.
         """
         group = self._group
         if not self._disks.kv_store.corruption:

@@ -93,9 +93,9 @@ class Watchdog:
         _SCRIPT.pack_into(self._memory, _SHARED.size - _SCRIPT.size, name)
 
     def update(self, setup: WatchdogSetup) -> None:
-        """Send `setup` to the watchdog if it changed. Never blocks, so a large setup takes several calls.
+        """Send `setup` to the watchdog process if it changed, and restart that process if it has died.
 
-        Also restart the watchdog if it has died.
+        Never blocks: any bytes that do not fit in the socket buffer are sent by later calls.
         """
         if self._socket.fileno() < 0:
             return  # a node that is shutting down still ticks after `close`
@@ -189,7 +189,7 @@ def _run(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket
 class Stall:
     """Tracks how long the event loop thread has been working or blocked since it missed a tick.
 
-    It counts checks instead of reading a clock, so a pause of the whole machine does not count.
+    It sums the sampling intervals instead of reading a clock, to exclude pauses of the whole machine.
     """
 
     def __init__(self, usage: ThreadUsage) -> None:
@@ -243,7 +243,7 @@ def _pop_setup(received: bytearray) -> WatchdogSetup | None:
 
 
 async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> None:
-    """Monitor the parent's event loop: report it to peers while it is busy, and kill it if it hangs.
+    """Send keepalives to peers while the parent's event loop runs a long task. Kill the parent if it hangs.
 
     `memory` holds the parent's next tick deadline, and `setups` delivers configuration updates. Return once
     the parent has closed that socket, exited or been killed.

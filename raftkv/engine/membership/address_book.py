@@ -39,7 +39,10 @@ _decoder = msgspec.msgpack.Decoder(_StoredAddress)
 
 
 def encode_address(member: Member, nonce: bytes, replaced_ms: int = 0) -> bytes:
-    """Encode a member's addresses and data directory nonce for a membership entry."""
+    """Encode a member's addresses and data directory nonce for a membership entry.
+
+    `replaced_ms` is the Unix time at which it automatically replaced a lost member, or 0 if it did not.
+    """
     return msgspec.msgpack.encode(
         _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce, replaced_ms)
     )
@@ -89,7 +92,7 @@ def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
 
 
 def addresses_after_move(membership: Membership, moved_member: Member, nonce: bytes) -> dict[int, bytes]:
-    """Return the updates that record a member's new address, as node id -> encoded address.
+    """Return {node id: encoded address} updates that record a member's new address and directory `nonce`.
 
     If another member holds the new address, it is assigned the vacated one. This is correct if the two nodes
     swapped ports. Otherwise that member reports its real address when it restarts.
@@ -206,7 +209,7 @@ class AddressBook:
 def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
     """Return the reason to refuse connections from a removed node, or None if the node may connect.
 
-    An id above all known ids is accepted, because this node may not have received its addition yet.
+    An id above all known ids is accepted, because the entry that added it may not have arrived here yet.
     """
     if node_id == NOBODY:
         return PeerRefusal(f"node {node_id} is not a member")

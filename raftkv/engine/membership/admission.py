@@ -172,7 +172,7 @@ class Invitation:
 
 @dataclass(slots=True)
 class _Vacancy:
-    """The leader's progress in verifying that a joining node took over an unreachable member's address."""
+    """The state of the leader's check that a member is down and a joining node now runs at its address."""
 
     #: When the address was first claimed. The member has been disconnected at every check since.
     since_ns: int
@@ -239,7 +239,7 @@ class Admission:
         return msgspec.msgpack.encode(answer)
 
     def expect(self, nonce: bytes, invitation: Invitation) -> None:
-        """Record an accepted invitation, so that a join request with this nonce will be admitted."""
+        """Record that the node whose data directory has this `nonce` was invited, so that it may join."""
         self._invitations[nonce] = invitation
         if len(self._invitations) > _INVITATIONS_MAX:
             del self._invitations[next(iter(self._invitations))]
@@ -371,7 +371,7 @@ class Admission:
         """Do the leader's periodic cleanup of pending member replacements.
 
         If a member that was presumed lost is running again, remove the learner that was going to replace it.
-        On a follower, discard all pending invitations and address checks.
+        A follower only discards the invitations and probe results left over from when it was the leader.
         """
         if not self.group.is_leader:
             self._vacancies.clear()

@@ -178,7 +178,7 @@ class _EmptyNode:
         return survey.own
 
     async def _take_step(self, *, may_join: bool) -> None:
-        """Perform one bootstrap step: agree to the initial members, bootstrap, try to join, or wait.
+        """Take the next step: persist the initial member list, create the cluster, try to join one, or wait.
 
         `may_join=False` postpones joining, because a node that has yet to reply may be in another cluster.
         """
@@ -262,7 +262,7 @@ class Survey:
         return {self._listed[at]: report for at, report in self._reports.items() if at in self._listed}
 
     def unlisted_reports(self) -> list[Identity]:
-        """Return the identities reported by nodes that invited this node but are not in `members`."""
+        """Return the identities of nodes that invited this node to join but are not configured members."""
         return [report for at, report in self._reports.items() if at not in self._listed]
 
     def member_addresses(self) -> list[Address]:
@@ -300,7 +300,7 @@ class Survey:
             self._ask_now[address].set()
 
     def start_polling(self, peer: Address) -> None:
-        """Start polling `peer` for its bootstrap state, even if it is not in `members`."""
+        """Start polling `peer` for its bootstrap state, even if it is not in the `members` setting."""
         address = join_address(*peer)
         has_space = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
         if address not in self._ask_now and has_space and self.own.cluster_id is None:
@@ -320,7 +320,7 @@ class Survey:
             pause = _PAUSE_SECONDS[0] if ask_now.is_set() else min(2 * pause, _PAUSE_SECONDS[1])
 
     async def _ask(self, address: str) -> str:
-        """Exchange bootstrap reports with one node. Return an error message, or "" on success."""
+        """Send this node's `Identity` to `address` and record the peer's. Return an error message, or ""."""
         try:
             answer = await self._transport.request_from(split_address(address), encode_report(self.own))
             report = decode_report(answer)

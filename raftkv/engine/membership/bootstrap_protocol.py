@@ -56,7 +56,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Agree:
-    """Bootstrap decision: persist the initial members (`agreed`) and version, then report both to peers."""
+    """Decision to persist and announce the initial members' (id, nonce) pairs and the cluster version."""
 
     agreed: tuple[tuple[int, bytes], ...]
     #: The initial cluster version: the highest that all members support.
@@ -130,8 +130,8 @@ def cluster_id_of(agreed: tuple[tuple[int, bytes], ...]) -> bytes:
 def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Identity] = ()) -> Decision:
     """Return the next bootstrap step for the node with identity `own`, which has no cluster yet.
 
-    `reports` holds the latest report from each listed node, keyed by its id in `own.members`. `unlisted`
-    holds the reports from other nodes that have invited this one.
+    `reports` maps the node ids in `own.members` to the identities that those nodes last sent. `unlisted`
+    holds the identities of any other nodes that have invited this node to join.
     """
     assert own.cluster_id is None, "the cluster is already bootstrapped"
     peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
@@ -229,7 +229,7 @@ def _decide_with_cluster(own: Identity, bootstrapped: list[Identity]) -> Decisio
 
 
 def _decide_without_cluster(own: Identity, peers: list[Identity]) -> Decision:
-    """Return the next bootstrap step when all members have reported and none belongs to a cluster."""
+    """Return the next bootstrap step when all initial members have responded and none is in a cluster."""
     nonces = tuple(sorted((report.node_id, report.nonce) for report in [own, *peers]))
     for report in [own, *peers]:
         lost = [node_id for node_id, nonce in report.agreed if (node_id, nonce) not in nonces]

@@ -48,9 +48,9 @@ def add_member(
 ) -> Operation:
     """Return an operation that adds the node at this peer address to the cluster.
 
-    The node may be empty, removed, a learner, or a member with a new address. `own` is the local member,
-    which the node will contact. `replaces` is the id of a voter to remove when the node is promoted, or
-    NOBODY. The operation succeeds with the node's id once its membership at that address is committed.
+    The node may be new, a removed member, a learner, or a member with a new address. It will contact `own`,
+    the local member. Unless `is_learner` is set, it later becomes a voter, replacing the voter `replaces` (or
+    NOBODY). The operation succeeds with the node's id once its membership at that address is committed.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
@@ -180,7 +180,7 @@ class _Change:
     entry_id: EntryId | None = None
 
     def poll(self) -> Outcome | None:
-        """Start the change if that is possible now. Return its result, or None while it is in progress."""
+        """Propose the membership change once possible. Return its outcome, or None while in progress."""
         group = self.group
         core = self.group.core
         committed = core.committed_membership

@@ -50,7 +50,7 @@ _Token = Annotated[int, msgspec.Meta(ge=NO_PERMIT, le=TOKEN_MAX)]
 
 
 class PermitRequest(msgspec.Struct, array_like=True):
-    """A member's request to the leader to issue or release its drain permit."""
+    """A member's request that the leader issue or release its drain permit (permission to shut down)."""
 
     cluster_id: bytes
     node_id: int
@@ -61,7 +61,7 @@ class PermitRequest(msgspec.Struct, array_like=True):
 
 
 class PermitResponse(msgspec.Struct, array_like=True):
-    """The leader's response to a `PermitRequest`: the committed permit, and the reason for any delay."""
+    """The leader's response to a `PermitRequest`: the member's permit to shut down, or why it must wait."""
 
     #: The token of the member's committed permit, or NO_PERMIT.
     token: _Token
@@ -79,7 +79,7 @@ class DrainState:
 
 @dataclass(slots=True)
 class _Attempt:
-    """The state of one attempt by this node to obtain a drain permit."""
+    """The state of one attempt by this node to get the leader's permission to shut down."""
 
     token: int
     #: The leader's last response. A node with a full disk cannot receive its permit through the log.
@@ -89,7 +89,7 @@ class _Attempt:
 
 
 class Drain:
-    """Acquires and releases this node's drain permit. On the leader, also issues permits to all members."""
+    """Acquires and releases this node's permit to shut down. On the leader, also issues these permits."""
 
     def __init__(
         self, admission: Admission, address_book: AddressBook, leadership: Leadership, random: Random
@@ -116,7 +116,7 @@ class Drain:
     # -- the draining node ------------------------------------------------------------------
 
     def poll(self) -> DrainState:
-        """Request the leader's permit to stop this node, and return whether it is safe to stop yet.
+        """Ask the leader for a permit to shut down this node, and return whether it is safe to stop yet.
 
         Call this at least once a second until it is safe, then stop the node within `PERMIT_SECONDS`.
         Calling it again after that result requests a new permit.
@@ -147,7 +147,7 @@ class Drain:
         return DrainState(may_stop=True, reason=f"drain permit is valid for {PERMIT_SECONDS} s")
 
     def on_second(self) -> None:
-        """Renew this node's drain request, or release a permit that it no longer needs."""
+        """Resend this node's request for a permit to shut down, or release a permit it no longer needs."""
         core = self._group.core
         now_ns = self._group.clock.now_ns()
         if core.leader_id != NOBODY:
@@ -161,7 +161,7 @@ class Drain:
             self._ask_leader(token, NO_PERMIT)
 
     def _why_no_permit_is_needed(self, now_ns: int) -> str:
-        """Return the reason why this node can stop without a drain permit, or "" if it needs one."""
+        """Return why this node may shut down without the leader's permission, or "" if it may not."""
         core = self._group.core
         if self._node_id not in self._voting_ids():
             return "not a voter"
@@ -177,7 +177,7 @@ class Drain:
         return membership.voter_ids | {each.node_id for each in membership.staged}
 
     def _transfer_leadership(self, now_ns: int) -> None:
-        """If this node is the leader, try to transfer leadership to a voter that has no drain permit."""
+        """If this node is the leader, try to transfer leadership to a voter that is not about to stop."""
         core = self._group.core
         staying = core.peers - core.membership.drained_ids
         if now_ns >= self._transfer_end_ns and self._leadership.transfer_to_successor(staying):
@@ -257,7 +257,7 @@ class Drain:
         return ""
 
     def _is_pending(self, request: PermitRequest) -> bool:
-        """True if the request would change the member's drain permit, and names its current token."""
+        """True if `request` still has to be applied: the member's permit is `old_token`, not `new_token`."""
         token = self._group.core.membership.drain_permit_of(request.node_id)
         return token == request.old_token and token != request.new_token
 

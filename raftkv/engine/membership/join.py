@@ -88,10 +88,11 @@ class Joining:
         was_member: bool = False,
         committed: EntryId | None = None,
     ) -> None:
-        """Register handlers on `transport` for invitations, and for the leader's probe of `nonce`.
+        """Prepare the join request, and handle invitations and identity probes arriving on `transport`.
 
         `nonce` identifies this node's data directory. `on_invited` is called with the inviting member's peer
-        address. A former member sets `was_member`, and passes a `committed` entry from its old log.
+        address. A former member sets `was_member`, and passes a `committed` entry from its old log, which the
+        leader must also have.
         """
         own = config.member
         self._join = Join(

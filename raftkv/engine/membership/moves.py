@@ -119,7 +119,7 @@ class Moves:
             self._log_rejection(own_address, self._move(own, self._nonce))
 
     def report_to(self, address: Address) -> None:
-        """Send this node's address to the member at `address`, unless a report to it is still pending.
+        """Send this node's address to the member at `address`, unless such a request is already in flight.
 
         The reply lists the current members' addresses, from which this node then accepts connections.
         """
@@ -174,7 +174,7 @@ class Moves:
     def _accept(self, member: Member, nonce: bytes) -> str:
         """Validate a member's reported address, dial it and, on the leader, record it in the log.
 
-        Return the reason if the address is rejected, otherwise "".
+        `nonce` identifies its data directory. Return the reason if the address is rejected, otherwise "".
         """
         node_id = member.node_id
         address = (member.peer_host, member.peer_port)
@@ -192,7 +192,7 @@ class Moves:
         return self._move(member, nonce) if self._group.is_leader else ""
 
     def _move(self, member: Member, nonce: bytes) -> str:
-        """On the leader, propose recording a member's new address in the Raft log.
+        """On the leader, propose a log entry with a member's new address and its data directory `nonce`.
 
         Return an error message if another running member has that address, otherwise "".
         """

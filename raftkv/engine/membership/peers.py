@@ -7,9 +7,9 @@ A node that missed membership changes must still accept its new leader. Two rule
 
 * While it has no leader, it polls the trusted addresses (`moves`). If a member there has a higher commit
   index, the addresses in that member's log are trusted too, until this node has caught up.
-* All known members may be gone, so after a few seconds without a leader, it accepts a member whose id is
-  newer than its log. That member's `Hello.origin` lists all member addresses as of its admission. It must
-  not have moved since, and the older members' addresses must be trusted, or clones may have admitted it.
+* All known members may be gone, so after a few seconds without a leader, it accepts a member with a higher id
+  than any in its log. That member's `Hello.origin` lists all member addresses as of its admission. Its own
+  must be unchanged, and those of older members must be trusted, since clones could otherwise have added it.
 
 A peer's own log does not prove its address, because a majority of clones can commit anything.
 """
@@ -104,7 +104,7 @@ class Peers:
         return node_id == self._address_book.node_id or self._links.is_connected(node_id)
 
     def on_members(self) -> None:
-        """Update the address book and the links, after the membership or the core's peers have changed."""
+        """Update the address book and the peer connections after the set of Raft peers has changed."""
         self._address_book.refresh()
         self._links.set_peers(self._address_book.peer_addresses(self._group.core.peers))
 
@@ -114,7 +114,7 @@ class Peers:
         self.on_members()
 
     def on_second(self) -> None:
-        """Track the time without a leader, and switch each unreachable peer to its alternate address."""
+        """Count the seconds without a leader, and redial unreachable peers at their other known address."""
         self._leaderless_seconds = 0 if self.has_leader() else self._leaderless_seconds + 1
         for node_id in sorted(self._group.core.peers):
             link = self._links.status(node_id)

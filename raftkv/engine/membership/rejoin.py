@@ -48,8 +48,8 @@ _DAY_MS: Final = 24 * 3600 * 1000
 def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
     """True if a node that can no longer use its id should try to rejoin its cluster under a new one.
 
-    This requires the `auto_rejoin` setting and a known peer to contact. A removed node always qualifies,
-    because an operator can add it again.
+    This requires the `auto_rejoin` setting, and a peer address in `config` or in `salvage`, the node's
+    readable metadata. A removed node always qualifies, because an operator can add it again.
     """
     if salvage.is_removed:
         return True
@@ -103,7 +103,10 @@ class Rejoining:
         random: Random,
         on_waiting: Callable[[str], None],
     ) -> None:
-        """Register the join handlers on `transport`. `on_waiting` is called with the reason for each wait."""
+        """Prepare to rejoin, using `salvage`, the metadata still readable in the data directory `path`.
+
+        `on_waiting` is called with the reason why the node has not been admitted yet.
+        """
         self._path = path
         #: Empty if the identity is unreadable, in which case the old files are never deleted.
         self._cluster_id = (salvage.identity and salvage.identity.cluster_id) or b""
@@ -121,7 +124,7 @@ class Rejoining:
         )
 
     async def run(self, rejoins_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
-        """Send join requests until the node is admitted, then save its new identity and `rejoins_ms`.
+        """Send join requests until admitted, then save the new identity and the rejoin times `rejoins_ms`.
 
         After each attempt, `maybe_resume(is_admitted)` can return True to cancel the rejoin and keep the old
         id. That is safe even after admission: the new id was never used, and the leader removes it.

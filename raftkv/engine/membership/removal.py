@@ -33,7 +33,10 @@ class RemovalDetector:
             log.error("this node was removed from the cluster (per %s)", source, extra={"event": "removed"})
 
     def on_tick(self) -> None:
-        """After a removal, write the REMOVED marker and raise RestartNeeded. May raise StorageFailure."""
+        """If this node was removed from the cluster, record that on disk and raise RestartNeeded.
+
+        Raises StorageFailure if the write fails.
+        """
         if self._group.core.is_removed:
             self.on_removed("its own log")
         if self._restart_ns is not None and self._group.clock.now_ns() >= self._restart_ns:

@@ -32,7 +32,8 @@ _FORMAT_ERRORS: Final = (BadZipFile, EOFError, KeyError, RuntimeError, zlib.erro
 def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
     """Atomically write `snapshot` to `path` as a durable, verified backup that only its owner can read.
 
-    Raises OSError, StorageFailure, and ValueError if the copy differs from the snapshot.
+    `kind` is the replica type, "replica" or "byte-replica". Raises OSError, StorageFailure, and ValueError
+    if the copy differs from the snapshot.
     """
     descriptor, name = tempfile.mkstemp(".part", f"{path.name}.", path.parent)
     unfinished = Path(name)
@@ -56,7 +57,7 @@ def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
 def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
     """Open a backup file, verify its digests, and yield (ZIP archive, snapshot manifest).
 
-    Raises OSError, and ValueError if the file is corrupt or was not written by this `kind` of replica.
+    Raises OSError, and ValueError if the file is corrupt or is not of `kind` ("replica" or "byte-replica").
     """
     with open(path, "rb") as source:
         try:

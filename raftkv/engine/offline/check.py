@@ -97,8 +97,8 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
 def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:
     """Check a data directory without scanning the state's rows. The caller must hold `locked_for_reading`.
 
-    `storage` is only needed for a custom log storage. Raises OSError, and DataDirRefused if it is needed
-    but not given, or if `path` is not a data directory.
+    `storage` opens the Raft log if it uses a custom backend. Raises OSError, and DataDirRefused if such a log
+    is found without `storage`, or if `path` is not a data directory.
     """
     return _DirectoryCheck(path, on_progress, storage or storage_of(path)).run(None)
 

@@ -41,12 +41,12 @@ class Recovery:
 
     @property
     def node_id(self) -> int:
-        """The id of the surviving node, which the recovery does not change."""
+        """The id of the surviving node, which it keeps in the new cluster."""
         return self.identity.node_id
 
     @property
     def lost_ids(self) -> list[int]:
-        """The ids of all other members, which the recovery removes, in ascending order."""
+        """The sorted ids of all members of the old cluster except the surviving node."""
         return sorted(self.old.member_ids - {self.node_id})
 
     @property
@@ -61,7 +61,10 @@ class Recovery:
 
 
 def plan_recovery(report: Report) -> Recovery:
-    """Plan the recovery of a checked directory. Raises DataDirRefused if it can't be recovered."""
+    """Plan a new single-node cluster from the data directory that `report` describes.
+
+    Raises DataDirRefused if the directory is corrupt, has no data, or does not belong to a cluster.
+    """
     identity = report.identity
     log = report.log
     applied = report.applied
@@ -85,7 +88,7 @@ def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
     `storage` is only needed for a custom log storage. Root must first switch to the directory's owner.
 
     After a crash during this call, the node cannot become the leader until the recovery is repeated. Raises
-    StorageFailure, and DataDirRefused if the directory is in use or has changed since the check.
+    StorageFailure, and DataDirRefused if the directory is in use or has changed since `recovery` was planned.
     """
     path = recovery.report.path
     with (

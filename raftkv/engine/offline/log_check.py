@@ -77,7 +77,7 @@ class LogSummary:
         return self.runs[bisect_right(self.runs, index, key=lambda run: run[0]) - 1][1]
 
     def reset(self, boundary: EntryId) -> None:
-        """Record that the node would reset its log to `boundary` at startup. Nothing is written."""
+        """Simulate dropping all entries and restarting the log after `boundary`. Nothing is written."""
         self.boundary = boundary
         self.last_index = boundary.index
         self.is_reset = True

@@ -66,7 +66,7 @@ def restoring(
 
 
 def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
-    """Write the overlay's pending rows to `store`, blocking through any RocksDB write stall."""
+    """Write the overlay's pending rows and the log position `applied` to `store`. Retries write stalls."""
     while True:
         try:
             overlay.write(applied)

@@ -89,7 +89,7 @@ class Backups:
         """Start creating a backup snapshot. `has_left` returns True once the client has disconnected.
 
         Return a function to poll, which returns None until the snapshot is ready, and raises BackupError on
-        failure. Raises BackupInUse, or BackupError if this node cannot create a backup now.
+        failure. Raises BackupInUse during another backup, and BackupError if this node cannot create one now.
         """
         if self._is_making:
             raise BackupInUse("another backup is being created")
@@ -139,6 +139,7 @@ class Backups:
 
         Return a function to poll, which returns None until the bytes are ready. Raises BackupError if the
         range is invalid or the backup has ended. The polling function also raises it once the backup ends.
+        `has_left` returns True once the client has disconnected, so that another backup may start.
         """
         snapshot = self._snapshot
         if snapshot is None or _id_of(snapshot) != backup_id:

@@ -28,7 +28,7 @@ class TransferLimits:
 class TokenBucket:
     """Limits the average rate to `rate_bytes` per second, with short bursts.
 
-    Sending is allowed while the balance is positive. It may go negative, so large chunks pass at any rate.
+    Sending is allowed while the balance is positive. It may go negative, so a chunk can exceed the burst.
     """
 
     def __init__(self, rate_bytes: int) -> None:

@@ -189,7 +189,7 @@ class SnapshotManager:
     # -- sending ----------------------------------------------------------------------------
 
     def send_to(self, node_id: int) -> None:
-        """Send a snapshot to a follower, reusing the current one unless the log was compacted past it."""
+        """Send a snapshot to a follower. An existing snapshot is reused if the log still continues it."""
         self._waiting.add(node_id)
         if self._disks.space.is_full:
             log.warning("cannot create a snapshot for node %d until disk space is freed", node_id)
@@ -203,7 +203,7 @@ class SnapshotManager:
         return True
 
     def _serve_waiting(self) -> None:
-        """Offer the current snapshot to the waiting followers, or start creating one if necessary."""
+        """Offer a snapshot to the followers that need one, or start creating it if none is usable."""
         if not self._waiting or self._made_from is not None or self._disks.kv_store.corruption:
             return
         group = self._group
@@ -336,9 +336,9 @@ class SnapshotManager:
         return open_files
 
     def remove_replaced_files(self) -> None:
-        """Delete the data left over from before this node rejoined.
+        """Delete the data left over from this node's previous ids, in the background.
 
-        This runs on the receiving thread, which may also delete that data to free space.
+        This uses the thread that receives snapshots, which may also delete that data to free space.
         """
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
@@ -391,8 +391,8 @@ class SnapshotManager:
     def install(self, entry_id: EntryId) -> None:
         """Durably replace the state with the received snapshot, which must end at `entry_id` (Raft §7).
 
-        The group calls this when a Ready asks for it. Blocks the event loop; the old state is deleted later,
-        on a thread. Raises StorageFailure, and UnknownClusterVersion if the snapshot needs a newer release.
+        Blocks the event loop; the old state is deleted later, on a thread. Raises StorageFailure, and
+        UnknownClusterVersion if the snapshot needs a newer release.
         """
         received = self._received
         disks = self._disks
@@ -424,7 +424,7 @@ class CatchUps:
     """Tracks followers that are catching up after a snapshot, so that the entries they need are retained."""
 
     def __init__(self, *, abandon_ms: int) -> None:
-        """`abandon_ms` is how long a follower may make no progress before it is no longer tracked."""
+        """Create an empty tracker, which drops any follower that makes no progress for `abandon_ms`."""
         self._abandon_ns = abandon_ms * 1_000_000
         self._catch_ups: dict[int, _CatchUp] = {}
 

@@ -119,7 +119,7 @@ class SnapshotSender:
         self._send_offer(transfer)
 
     def keep_only(self, followers: Set[int]) -> None:
-        """Cancel the transfers to all nodes that are not in `followers`, without calling `on_end`."""
+        """Cancel snapshot transfers to nodes not in `followers`, without calling the completion callback."""
         for to in self._transfers.keys() - followers:
             del self._transfers[to]
 

@@ -44,7 +44,10 @@ class WrongBase(RowStoreFailure):
 
 
 def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Delta | None:
-    """Return the delta that turns `base` into `row`, or None if it would save too little space."""
+    """Return the delta that turns `base` into `row`, or None if it would save too little space.
+
+    A delta always includes the row's header, which is shorter for a B-tree page (`is_page`).
+    """
     shorter_bytes = min(len(base), len(row))
     head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES
     if shorter_bytes <= head_bytes:

@@ -130,7 +130,7 @@ class Identity:
 
     @property
     def peer_address(self) -> str:
-        """This node's "host:peer port". Empty if the node is neither a member nor listed."""
+        """This node's peer address as "host:port", or "" if its id is not in `self.members`."""
         return dict(self.members).get(self.node_id, "")
 
 
@@ -152,7 +152,7 @@ class DataDir:
     """An open, locked data directory."""
 
     def __init__(self, handle: DirectoryHandle, node_id: int | None, *, is_restore: bool = False) -> None:
-        """Lock and read the directory; see `open`. After an exception the caller must close `handle`."""
+        """Lock and read the data directory, with options as in `open`. Does not close `handle` on error."""
         self.handle = handle
         #: This path and the following ones are valid only while `handle` is open.
         self.path = path = handle.path
@@ -296,7 +296,7 @@ class DataDir:
                 os.close(descriptor)
 
     def save_members(self, applied: AppliedState) -> None:
-        """Durably copy the applied membership to MEMBERS if it has changed. Raises StorageFailure.
+        """Durably copy the applied membership to the MEMBERS file if it has changed. Raises StorageFailure.
 
         Call this before compacting the log, so that the current membership can always be derived from the
         copy and the log.
@@ -326,7 +326,7 @@ class DataDir:
         self.login_rows = login_rows
 
     def remove_corrupt_tables(self) -> None:
-        """Delete the SST files of a corrupt state, which stays marked as corrupt.
+        """Delete the SST files of the corrupt state database, but keep the file that marks it as corrupt.
 
         Blocks. Raises StorageFailure.
         """
@@ -347,7 +347,7 @@ class DataDir:
         save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
-        """Record the cluster version encoded in `payload` in the FORMAT file, if it is higher than before.
+        """Raise the FORMAT file's cluster version to the one encoded in `payload` (None: the first version).
 
         This keeps older releases from opening the directory, so call it before storing data in that version.
         Raises UnknownClusterVersion if this release does not support the version, and StorageFailure.
@@ -379,7 +379,7 @@ class DataDir:
             remove_old_states(self.path, self._pointer)
 
     def reserve_space(self, free_bytes_min: int) -> None:
-        """Grow the RESERVE file to its full size, if at least `free_bytes_min` stays free. Blocks.
+        """Preallocate spare disk space in the RESERVE file, if at least `free_bytes_min` stays free. Blocks.
 
         The space is released when the node starts on a full disk. If it cannot be reserved, for example
         because of a quota, a later call tries again. Raises StorageFailure.
@@ -469,7 +469,7 @@ def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) ->
 
 
 def _set_old_files_aside(path: Path, identity: Identity) -> None:
-    """Move the files of the node's previous id aside, to make way for `identity`. Raises OSError."""
+    """Move the node's old files into a subdirectory before it adopts the new `identity`. Raises OSError."""
 
     def is_from_same_cluster(directory: Path) -> bool:
         former = read_salvage(directory).identity
@@ -480,7 +480,7 @@ def _set_old_files_aside(path: Path, identity: Identity) -> None:
 
 
 def _read_committed(path: Path) -> EntryId | None:
-    """Return the entry id in COMMITTED, or None if the file is missing or torn. Raises OSError."""
+    """Return the saved commit position, or None if its file is missing or corrupt. Raises OSError."""
     try:
         content = read_file(path / _COMMITTED)
         return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
@@ -568,7 +568,10 @@ def lock_for_writing(handle: DirectoryHandle) -> None:
 
 
 def _open_locked(path: Path, node_id: int | None) -> Identity | None:
-    """Write FORMAT if it is missing. Return the stored identity, or None if the directory is new."""
+    """Return the identity in a locked data directory, or None if it is new. Creates a missing FORMAT file.
+
+    Raises DataDirRefused if there is data without an identity, or if `node_id` is given and does not match.
+    """
     if not (path / "FORMAT").exists():
         write_format(path, FIRST_CLUSTER_VERSION)
     identity = read_identity(path)

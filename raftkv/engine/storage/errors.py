@@ -35,7 +35,7 @@ class LogCorrupted(StorageFailure):
     """Log entries that this node may have acknowledged are corrupt or missing. The node must not vote."""
 
     def __init__(self, index: int | None, detail: str) -> None:
-        """`index` is the first entry known to be corrupt or missing, or None if unknown."""
+        """Create the error. `index` is the first corrupt or missing log entry, or None if unknown."""
         detail = real_paths(detail)
         where = "" if index is None else f" at entry {index}"
         super().__init__(
@@ -83,7 +83,7 @@ def disk_failures(action: str) -> Iterator[None]:
 
 @contextmanager
 def reading(what: Path | str) -> Iterator[None]:
-    """Re-raise EIO in a `with` block that only reads as ReadFailed, naming `what` in the message."""
+    """Convert EIO errors in the `with` block to ReadFailed. `what` names the data that is being read."""
     try:
         yield
     except OSError as error:
@@ -108,7 +108,7 @@ class DataDirRefused(Exception):
     """This node must not use the data directory. The directory was not changed."""
 
     def __init__(self, path: Path, reason: str, *, is_data_loss: bool = False) -> None:
-        """`is_data_loss` means that data or files are lost, and only a backup or a copy can restore them."""
+        """Create the error. `is_data_loss` means that `path` lost data that must come from a backup."""
         super().__init__(real_paths(f"data directory {path}: {reason}"))
         self.path = Path(real_paths(path))
         self.reason = real_paths(reason)

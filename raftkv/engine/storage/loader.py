@@ -131,8 +131,8 @@ class Loader:
     def maybe_prefetch(self, searches: Iterable[Search], on_done: Callable[[], None]) -> bool:
         """Start loading rows into the cache on threads. Each of `searches` is an iterator of row keys.
 
-        Return False if there is nothing to wait for. Otherwise return True, and call `on_done` later, when
-        the rows are cached or the prefetch has timed out.
+        Return False if no row needs loading or the queue is full. Otherwise return True, and call `on_done`
+        later, when the rows are cached or the prefetch has timed out.
         """
         prefetch = _Prefetch(deque(islice(searches, ROWS_MAX)), on_done)
         if not self._maybe_step(prefetch):
@@ -142,7 +142,7 @@ class Loader:
         return True
 
     def _maybe_step(self, prefetch: _Prefetch) -> bool:
-        """Find the next uncached rows and queue them for the threads. Return False if the prefetch ended."""
+        """Queue the next uncached rows of `prefetch` for loading. False if done or the queue is full."""
         if self._unloaded_count >= ROWS_MAX:
             return False
         searches = prefetch.searches
@@ -191,7 +191,7 @@ class Loader:
         prefetch.unloaded_count = len(row_keys)
 
     def _start_jobs(self) -> None:
-        """Assign queued rows to idle threads. A failed read stops the node, as it does on the event loop."""
+        """Distribute the queued row keys among idle prefetch threads. A failed read stops the node."""
         queue = self._queue
         share = min(_JOB_ROWS_MAX, ceil(self._unloaded_count / _THREADS_COUNT))
         while queue and self._jobs_count < _THREADS_COUNT:

@@ -112,7 +112,7 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
 def open_read_only(
     path: Path, options: Options, *, what: str, scratch: Path | None = None, cut: dict[str, int] | None = None
 ) -> Iterator[Rdict]:
-    """Open a closed database for reading, without changing any of its files.
+    """Open a closed database for reading, without changing its files. `what` names it in error messages.
 
     RocksDB opens a temporary directory of symlinks to the files. It is named with VIEW_PREFIX and created in
     `scratch`, or in the system's temporary directory if that is None. Nodes pass `scratch` because they

@@ -146,7 +146,7 @@ class DiskSpace:
 
     @property
     def is_full(self) -> bool:
-        """True if the disk is too full for any write, or the state was dropped to free space."""
+        """True if the disk is too full for any write, or the node deleted its state to fit a snapshot."""
         return self.disk_pressure is DiskPressure.FULL
 
     @property
@@ -179,7 +179,7 @@ class DiskSpace:
         return max(self.floor_bytes, self.free_bytes - self.free_bytes_min) // 8
 
     def sample(self, next_entry_bytes: int = 0) -> None:
-        """Measure the free space, and update `disk_pressure` and the limits. Raises StorageFailure.
+        """Measure the free space, and update `disk_pressure` and the write limits. Raises StorageFailure.
 
         The disk also counts as FULL if an entry of `next_entry_bytes` does not fit.
         """
@@ -224,7 +224,7 @@ class Disks:
     def flush(self) -> None:
         """Flush the state database to disk. Blocks, so it runs on a thread. Raises StorageFailure.
 
-        On a full disk, this first releases space from the RESERVE file, because the Raft log cannot be
+        On a full disk, this first releases preallocated spare space, because the Raft log cannot be
         compacted until the state is flushed.
         """
         self.data_dir.draw_on_reserve(self.kv_store.unflushed_bytes() + 3 * SLACK_BYTES)
@@ -232,7 +232,7 @@ class Disks:
         self.reserve_space()
 
     def reserve_space(self) -> None:
-        """Refill the RESERVE file, unless disk space would become low. Blocks. Raises StorageFailure."""
+        """Preallocate spare disk space for emergencies, if enough is free. Blocks. Raises StorageFailure."""
         self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
 
     def compact_state(self) -> None:

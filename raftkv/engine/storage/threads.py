@@ -73,9 +73,8 @@ class SyncWriter:
     def request(self, ticket: int) -> None:
         """Request a sync of everything written so far, without waiting for it. Thread-safe.
 
-        `ticket` is an increasing request number, starting at 1, by which `on_synced` reports completion.
-
-        Raises StorageFailure after a sync has failed.
+        `ticket` numbers the requests, increasing from 1. After each sync, `on_synced` is called with the
+        highest ticket that it covered. Raises StorageFailure if an earlier sync has failed.
         """
         if self._failure is not None:
             raise self._failure
@@ -199,7 +198,10 @@ class Loop(Protocol):
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
-        """Start a thread that runs `sync` on request. `on_synced` is called on the event loop."""
+        """Start a thread that runs `sync` on request.
+
+        After each sync, `on_synced` is called on the event loop with the highest request number covered.
+        """
 
     def start_worker(self, name: str) -> Worker:
         """Start a named thread for blocking jobs. Their results are passed to the event loop."""

@@ -88,7 +88,10 @@ class BoundPort:
         *,
         is_temporary: bool = False,
     ) -> Acceptor:
-        """Start listening. Closing the acceptor releases the port, unless `is_temporary`. Raises OSError."""
+        """Return an `Acceptor` listening on this port. Raises OSError.
+
+        With `is_temporary`, the port stays bound after the acceptor is closed.
+        """
         bound = self.socket.dup() if is_temporary else self.socket
         return Acceptor(bound, make_protocol, current_context, limits)
 
@@ -111,7 +114,7 @@ class Acceptor:
     ) -> None:
         """Start listening. `current_context` returns the TLS context, or None for plaintext. Raises OSError.
 
-        While `allows_plaintext` returns True, TLS is detected from the client's first byte.
+        While `allows_plaintext()` is True, a TLS port also accepts plaintext, detected by the first byte.
         """
         self.port: int = bound.getsockname()[1]
         self._bound = bound

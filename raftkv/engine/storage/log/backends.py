@@ -31,7 +31,7 @@ _STORAGE_FILE: Final = "STORAGE"
 
 
 def open_log(storage: Storage, path: Path, is_new: bool) -> AnyLogStore:
-    """Open a replica's log at `path`, or create it and record its backend. Raises StorageFailure."""
+    """Open the Raft log at `path`. If `is_new`, create it and record its backend. Raises StorageFailure."""
     if is_new:
         name = storage if isinstance(storage, str) else "custom"
         with disk_failures(f"saving {path.parent / _STORAGE_FILE}"):
@@ -50,7 +50,7 @@ def is_replica(path: Path) -> bool:
 def storage_of(path: Path) -> str:
     """Return the storage backend of a data directory's log: "rocksdb" or "sqlite".
 
-    Raises DataDirRefused if only the application can open the log. Also raises OSError and ReadFailed.
+    Raises DataDirRefused for any other backend, such as a custom one. Also raises OSError and ReadFailed.
     """
     name = read_file(path / _STORAGE_FILE).decode(errors="replace").strip() if is_replica(path) else "rocksdb"
     if name not in ("rocksdb", "sqlite"):

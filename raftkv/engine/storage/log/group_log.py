@@ -221,7 +221,7 @@ class GroupLog:
         return index_of(newest[0])
 
     def _verify_latest(self) -> None:
-        """Check that none of the latest entries is missing or corrupt, and that terms never decrease."""
+        """Raise LogCorrupted if the log's tail has a missing or corrupt entry, or a decreasing term."""
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
         term = 0
         size = 0

@@ -86,9 +86,10 @@ def read_synced_count(path: Path) -> int:
 def _recoverable(
     path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
-    """Return (count, cut), where `count` is how many puts and deletes RocksDB can recover without a gap.
+    """Return (count, cut): how many puts and deletes precede the log's first lost write, and where they end.
 
-    `cut` maps WAL file names to the lengths that end the log before its first gap. It is empty without a gap.
+    `cut` maps WAL file names to the lengths to truncate them to. It is empty if no write follows a lost one.
+    Also verifies the checksums of about `table_bytes` of SST files.
     """
     wals = list(wal_sizes)
     with open_read_only(

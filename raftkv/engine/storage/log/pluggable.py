@@ -50,21 +50,22 @@ class LogChange:
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry after the change, or `boundary.index` if the log is then empty."""
+        """The index of the last entry after the change, or of the last compacted entry if none remains."""
         return self.replace_from + len(self.entries) - 1
 
 
 class LogStorage(Protocol):
     """A database for one Raft log. An exception stops the replica, except EIO in `load` or `read`.
 
-    Calls come from several threads. Only one `read` and one `write` can overlap, never on the same entries.
+    Calls come from several threads, one at a time, except that a `read` may overlap a `write` of other
+    entries.
     """
 
     def load(self) -> StoredLog:
         """Return the log metadata stored by the last write. Called once, before any other method."""
 
     def write(self, change: LogChange) -> int:
-        """Apply the change atomically and durably. Return the new `StoredLog.size_bytes`."""
+        """Apply the change atomically and durably. Return the log's new approximate size in bytes."""
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
         """Yield the entries [first, end) in order. Fetch them lazily: the caller often stops early."""
@@ -114,7 +115,7 @@ class BufferedLog:
             raise
 
     def log(self) -> BufferedLog:
-        """Return this object, which is both the store and its log."""
+        """Return `self`, because this class implements `AnyGroupLog` as well as `AnyLogStore`."""
         return self
 
     def term_at(self, index: int) -> int:
@@ -198,7 +199,7 @@ class BufferedLog:
         """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
     def sync_marker(self) -> None:
-        """Do nothing, because this log has no sync marker to make durable."""
+        """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
     def reclaim(self, _is_low: bool = False) -> None:
         """Delete compacted entries from the storage now, instead of at the next sync.
@@ -288,7 +289,7 @@ class BufferedLog:
         yield from buffered
 
     def _verify_latest(self) -> None:
-        """Check that none of the latest entries is missing, and that terms never decrease."""
+        """Raise LogCorrupted if the log's tail has a missing entry or a decreasing term."""
         if self.last_index < self.boundary.index:
             raise LogCorrupted(None, f"last index {self.last_index} is below first index {self.first_index}")
         end = self.last_index + 1

@@ -45,7 +45,7 @@ def entry_row(entry: Entry) -> bytes:
 
 
 def entry_of(index: int, key: bytes, row: bytes | None) -> Entry:
-    """Decode the row of the entry at `index`. Raises LogCorrupted if the row is invalid or None."""
+    """Decode `row` as entry `index`. Raises LogCorrupted if it is None, invalid or under the wrong `key`."""
     if row is None or index_of(key) != index:
         raise LogCorrupted(index, "row is missing")
     body = _checked(row)

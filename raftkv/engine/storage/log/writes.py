@@ -77,7 +77,7 @@ class LogWrites:
         self._marked_count = count
 
     def sync_marker(self) -> None:
-        """Fsync the SYNCED file if it has changed. Blocks, but releases the GIL. Raises StorageFailure."""
+        """Fsync the file that records how far the log is synced, if it changed. Raises StorageFailure."""
         count = self._marked_count
         if count == self._durably_marked_count:
             return
@@ -90,7 +90,7 @@ class LogWrites:
         self._durably_marked_count = count
 
     def _open_synced_file(self) -> int:
-        """Open the SYNCED file. The descriptor is not cached, so that a deleted file is recreated."""
+        """Return a new descriptor for the file that records the synced position, creating it if missing."""
         return os.open(self._synced_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     @contextmanager

@@ -66,7 +66,7 @@ class IncomingSnapshot:
         have: Sequence[Path] = (),
         reserved_bytes: int = _RESERVED_BYTES,
     ) -> None:
-        """Start receiving into a subdirectory of `incoming_path`, or resume an earlier attempt.
+        """Prepare a subdirectory of `incoming_path` to receive a snapshot, resuming any earlier transfer.
 
         SST files that exist in the `have` directories, or were received for other snapshots, are hard-linked
         instead of transferred. Finding them reads every file of matching size. Other incoming snapshots are
@@ -192,7 +192,7 @@ class IncomingSnapshot:
         return 0
 
     def _link_tables(self, directory: Path) -> None:
-        """Hard-link the SST files in `directory` that the snapshot needs.
+        """Hard-link matching SST files from `directory` into the snapshot, to avoid downloading them.
 
         The directory may be in use, so files may vanish. A file that can't be read or linked is skipped: the
         peer will send it.
@@ -254,9 +254,9 @@ class IncomingSnapshot:
 
 
 def manifest_in(path: Path) -> Manifest | None:
-    """Return the manifest of a snapshot in `incoming/`. Raises OSError.
+    """Return the manifest stored in `path`, the directory of an incoming snapshot. Raises OSError.
 
-    Return None if it is missing or corrupt, or belongs to another snapshot.
+    Return None if it is missing or corrupt, or if its snapshot id differs from the directory's name.
     """
     try:
         manifest = Manifest.decode(read_file(path / _MANIFEST_FILE))

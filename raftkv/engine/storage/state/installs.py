@@ -63,7 +63,7 @@ def state_number(name: str) -> int:
 
 
 def read_pointer(data_dir: Path) -> StatePointer:
-    """Read a data directory's STATE file. Raises OSError, and DataDirRefused if it is corrupt."""
+    """Read which state directory is current. Raises OSError, and DataDirRefused for a corrupt STATE file."""
     file = data_dir / POINTER_FILE
     try:
         return decode_fields(read_file(file), _pointer_of) if file_exists(file) else StatePointer()
@@ -78,7 +78,7 @@ def _pointer_of(fields: dict[str, Any]) -> StatePointer:
 
 
 def save_pointer(data_dir: Path, pointer: StatePointer) -> None:
-    """Replace the STATE file durably and atomically. Raises OSError."""
+    """Durably and atomically record in the STATE file which state directory is current. Raises OSError."""
     assert pointer.installed is not None, "the first state needs no pointer"
     fields = {"directory": pointer.directory, **asdict(pointer.installed)}
     replace_file(data_dir / POINTER_FILE, encode_fields(fields))

@@ -78,7 +78,7 @@ class Manifest:
 
     @property
     def entry_id(self) -> EntryId:
-        """The last entry that was applied to the state."""
+        """The term and index of the last log entry included in the snapshot."""
         return EntryId(self.term, self.index)
 
     @property
@@ -150,7 +150,7 @@ def _manifest_of(body: bytes) -> Manifest:
 
 
 def _check(manifest: Manifest) -> None:
-    """Raise ProtocolError if the manifest's position, membership size or file list is invalid."""
+    """Raise ProtocolError if the manifest's term, index, membership size or file list is invalid."""
     if manifest.index == 0 or manifest.term == 0:
         raise ProtocolError(f"invalid snapshot at entry {manifest.index} of term {manifest.term}")
     if len(manifest.membership) > _MEMBERSHIP_BYTES_MAX:

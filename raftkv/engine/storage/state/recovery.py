@@ -22,7 +22,7 @@ class RecoverableLog(Protocol):
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry, or `boundary.index` if the log is empty."""
+        """The index of the last entry, or of the last compacted entry if the log is empty."""
 
     def term_at(self, index: int) -> int:
         """Return the term at `index`, which may be the last compacted entry."""
@@ -49,7 +49,7 @@ def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: Ent
 
 
 def needs_reset(group_log: RecoverableLog, installed: EntryId) -> bool:
-    """True if the log needs a reset, as it does not continue from `installed`, a snapshot's last entry."""
+    """True if the log ends before or conflicts with `installed`, the installed snapshot's last entry."""
     # If the installed entry is below the boundary, it was compacted after the log was reset.
     return installed.index >= group_log.boundary.index and not _holds(group_log, installed)
 
