@@ -41,7 +41,8 @@ async def admit(
     """Add the node at `address` to the cluster, wait for the change, and return the node's id.
 
     `address` has the host, the port and optionally the peer port, which defaults to the port + 10000 (redis
-    CLUSTER MEET). Raises CommandError if this node is not the leader, or the change is invalid or fails.
+    CLUSTER MEET). `replaces` is the id of the member to replace, if any. Raises CommandError if this node is
+    not the leader, or the change is invalid or fails.
     """
     host, port = address[:2]
     number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))
@@ -95,10 +96,10 @@ def check_member(session: Session, node_id: int) -> None:
 async def complete(
     session: Session, operation: Operation, *, late: Error = _LATE, timeout_ms: int | None = None
 ) -> int:
-    """Poll a cluster change, such as adding a node, until it succeeds. Return its result, such as the id.
+    """Poll the cluster change `operation` until it succeeds, and return its result, such as a node id.
 
     `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if `operation`
-    fails or the wait ends first. A timeout returns `late`, or TRYAGAIN if the change has not started.
+    fails or times out. On a timeout the error is `late`, or TRYAGAIN if the change has not started.
     """
     outcome: Outcome | None = None
 

@@ -64,7 +64,7 @@ class Features:
 class CoreServer:
     """The core Redis server: an `Engine` that replicates the data, plus the client connections.
 
-    Implements `NodeView`, which documents the methods for LOCAL commands.
+    Command handlers access it through the `NodeView` interface, which documents those methods.
     """
 
     def __init__(
@@ -160,7 +160,7 @@ class CoreServer:
     # -- ticks ------------------------------------------------------------------------------
 
     def on_tick(self) -> None:
-        """Run the periodic work of pub/sub, the features and the clients."""
+        """Run the timer-driven work of pub/sub, client connections and subclasses."""
         self._was_current = self.has_caught_up
         if not (self._had_users or self.lacks_users):
             self._had_users = True
@@ -197,7 +197,8 @@ class CoreServer:
     def _maybe_copy_users(self) -> bool:
         """Save a fallback copy of the users and settings if they may have changed. Return True if saved.
 
-        A node with corrupt state uses this copy to authenticate clients. Raises StorageFailure.
+        A node with corrupt state uses this copy to authenticate clients. Raises StorageFailure if the disk
+        write fails.
         """
         disks = self.engine.disks
         if not self._must_copy_users or disks.space.is_full or not self._are_users_durable():

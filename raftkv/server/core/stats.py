@@ -250,7 +250,7 @@ class LoopLag:
 
     @property
     def recent_worst_ns(self) -> int:
-        """The longest delay of the last ten to twenty seconds."""
+        """The highest event loop lag in the last ten to twenty seconds."""
         return max(self._last_interval_ns, self._running_ns)
 
     def on_tick(self, now_ns: int) -> int:

@@ -6,11 +6,11 @@ For writes they show the time until the reply instead, which `executor.write_tim
 
 There are three exceptions, unless the slow log's threshold is below a millisecond:
 
-* Reads that a bulk handler serves together, such as many GETs, count as one with their average time.
-* Writes that a bulk handler runs together only count with the time until their reply.
+* Reads that run in bulk, such as many GETs, are recorded once, with their average time.
+* Writes that run in bulk are not timed individually. Only the time until their reply is recorded.
 * Commands with the "fast" flag that a script calls only count as part of the script, except in samples.
 
-LOCAL commands that a script calls, such as INFO, always count as part of the script.
+Node-local commands that a script calls, such as INFO, always count as part of the script.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Stopwatch:
     ) -> None:
         """Add a command to LATENCY and to the slow log, if it reaches their thresholds.
 
-        Arguments that may contain a password are redacted.
+        Arguments that may contain a password are redacted. `is_refused` is True if the command failed.
         """
         time_s = self._clock.wall_ms() // 1000
         event = "fast-command" if "fast" in spec.flags else "command"

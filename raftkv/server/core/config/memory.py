@@ -83,8 +83,8 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     """Return the cluster-wide size limits of values, commands and scripts, by field name in `ServerConfig`.
 
     `smallest_memory` is the memory of the smallest node, in bytes. `wanted_bulk_bytes` is the configured
-    `bulk_bytes_max`, which is capped at what that node can handle. If it is `Derived`, the operator has not
-    set it, and the default for that node applies.
+    `bulk_bytes_max`, which is capped at what that node can handle. A `Derived` instance means "not
+    configured", and selects a default based on `smallest_memory`.
     """
     largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
     usual_bytes = min(smallest_memory // 32, largest_bytes, 256 * _MB) // _MB * _MB

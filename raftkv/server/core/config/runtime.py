@@ -166,7 +166,7 @@ class ServerSettings(RuntimeSettings):
         self.load(self.stored)
 
     def _check_memory(self, changes: Mapping[str, object]) -> None:
-        """Raise SettingRefused if any node is too small for a new `bulk_bytes_max`."""
+        """Raise SettingRefused if `changes` sets a value size limit too high for some node's memory."""
         if isinstance(bulk_bytes := changes.get("bulk_bytes_max"), int):
             own = SmallestNode(self.config.memory, f"node {self.config.node_id}")
             if problem := (self.find_smallest_node() or own).value_size_error(bulk_bytes):
@@ -320,7 +320,11 @@ class ServerSettings(RuntimeSettings):
     # -- CONFIG GET and REWRITE -------------------------------------------------------------
 
     def source_of(self, setting: Setting) -> str:
-        """Return where a setting's value comes from: "node", "cluster", "start" or "default"."""
+        """Return the origin of a setting's value: "node", "cluster", "start" or "default".
+
+        "node" is a runtime override on this node, "cluster" a cluster-wide CONFIG SET, and "start" the
+        configuration file, the environment or a flag.
+        """
         if setting.key in self._local:
             return "node"
         if setting.redis_name in self.stored and setting.redis_name not in self.ignored:
@@ -347,7 +351,7 @@ class ServerSettings(RuntimeSettings):
         return tomlkit.dumps(document).encode()
 
     def shown(self, name: str) -> str:
-        """Return the value of a parameter in `SHOWN_NAMES` (redis CONFIG GET)."""
+        """Return the value of the existing parameter `name`, formatted for CONFIG GET."""
         config = self.config
         if name == "requirepass":
             return config.requirepass and "(hidden)"
@@ -425,10 +429,10 @@ def _check_name(given: str) -> None:
 
 
 def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
-    """Parse one parameter of CONFIG SET into values by field name in `ServerConfig`.
+    """Parse one CONFIG SET parameter, and return {`ServerConfig` field name: new value}.
 
-    `name` must be a valid name. The result is empty for a parameter that is fixed or has no effect. Raises
-    SettingRefused if `value` is invalid.
+    `name` must exist. The result is empty for a parameter that is fixed or has no effect. A percentage is
+    relative to `memory_bytes`. Raises SettingRefused if `value` is invalid.
     """
     if _tuning_name(name):
         _tuning_value(name, value)

@@ -20,7 +20,7 @@ class ServerSecrets(Secrets):
     _config: ServerConfig
 
     def __init__(self, config: ServerConfig) -> None:
-        """Read the password, secret and certificate files that `config` names. Raises ConfigError."""
+        """Read the password, secret and certificate files in `config`. Raises ConfigError if unusable."""
         if config.requirepass and config.requirepass_file:
             raise ConfigError("cannot be set together with requirepass_file", key="requirepass")
         super().__init__(config)
@@ -48,7 +48,7 @@ class ServerSecrets(Secrets):
         settings.watchers.append(self._adopt)
 
     def prepare_tls(self, config: ServerConfig) -> None:
-        """Load the certificates for the settings that CONFIG SET is about to apply. Raises ConfigError."""
+        """Load the certificates in `config` before CONFIG SET applies it. Raises ConfigError if unusable."""
         certificates = load_certificates(config)
         check_dates(certificates, self.certificates)
         self._prepared = config, certificates

@@ -404,10 +404,10 @@ class ServerConfig(EngineConfig):
 
     @property
     def work_ms_max(self) -> int:
-        """Wall-clock time after which a running write is aborted and rolled back.
+        """The time limit for running a write, after which the write is aborted and rolled back.
 
-        It is two thirds of `busy_ms_max`, the time for which followers tolerate a busy leader. The last third
-        is left for replicating the write.
+        It is two thirds of `busy_ms_max`, which is how long followers wait for a leader that is blocked by a
+        long command. The last third is left for replicating the write.
         """
         return self.busy_ms_max * 2 // 3
 
@@ -424,7 +424,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def client_ports(self) -> ClientPorts:
-        """The optional client ports that this node advertises."""
+        """The TLS, standalone, Sentinel and HTTP ports that this node advertises. 0 means disabled."""
         return ClientPorts(
             tls=self.tls_port and (self.announce_tls_port or self.tls_port),
             standalone=self.standalone_port,
@@ -476,7 +476,7 @@ class ServerConfig(EngineConfig):
 
 
 def _fill_sizes(config: ServerConfig) -> None:
-    """Derive the unset size limits from `memory`, and cap `bulk_bytes_max` to fit the smallest node."""
+    """Derive the unset size limits from `memory`, and cap `bulk_bytes_max` to fit every node's memory."""
     sizes = node_sizes(config.memory)
     smallest_memory = min(config.memory, config.smallest_memory or config.memory)
     sizes |= write_sizes(smallest_memory, config.bulk_bytes_max)
@@ -549,7 +549,10 @@ def _fill_ports(config: ServerConfig, own: Member | None) -> None:
 
 
 def _fill_announced(config: ServerConfig, own: Member | None) -> None:
-    """Fill in the unset `announce_*` settings. If `members` is empty, make this node the only member."""
+    """Fill in the unset `announce_*` settings, preferably from `own`, this node's entry in `members`.
+
+    If `members` is empty, make this node the only member.
+    """
     is_alone_everywhere = config.bind in _WILDCARDS and not config.members
     host = socket.gethostname() if is_alone_everywhere else config.bind
     derived = {

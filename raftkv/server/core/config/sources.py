@@ -95,7 +95,7 @@ class Setting:
         return "derived" if isinstance(self.default, Derived) else self.kind.show(self.default)
 
     def is_default(self, value: object) -> bool:
-        """True if `value` is this setting's default, which includes any size derived from the memory."""
+        """True if `value` is this setting's default: either a constant, or a size derived from `memory`."""
         return isinstance(value, Derived) if isinstance(self.default, Derived) else value == self.default
 
     @property

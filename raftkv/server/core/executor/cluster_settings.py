@@ -22,7 +22,8 @@ from raftkv.server.core.resp.replies import OK, Error, Reply, printable
 def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable[bytes] = ()) -> None:
     """Load the cluster-wide settings from the keyspace `stored` into this node's `settings`.
 
-    `row_keys` are the rows that were just written, which identify the settings that were set or reset.
+    `row_keys` are the RocksDB keys that were just written. If they include a setting, this node's override of
+    that setting is cleared.
     """
     written = [_name_of(row_key) for row_key in row_keys if row_key.startswith(SETTINGS_FIRST)]
     settings.load(_read_all(stored), written)

@@ -85,13 +85,13 @@ class Eviction:
 
     @property
     def has_work(self) -> bool:
-        """True if the data exceeds the limit, and keys may be left to evict."""
+        """True if the data exceeds `maxmemory`, and there may still be keys that the policy can evict."""
         self.refresh()
         is_over = self._sizes.total_bytes > self.limit_bytes
         return is_over and self._policy != "noeviction" and not self._is_exhausted
 
     def refresh(self) -> None:
-        """Pick up changed `maxmemory` settings, and update the size down to which writes evict keys.
+        """Reload the `maxmemory` settings, and recompute the target data size for eviction.
 
         Call this before building each log entry.
         """
@@ -138,7 +138,7 @@ class Eviction:
     def _evict(self, target_bytes: int, tries_count: int) -> None:
         """Evict keys until the data has shrunk to `target_bytes`, trying at most `tries_count` candidates.
 
-        The time and size limits of commands do not apply, but this stops once it has filled a log entry.
+        The time and size limits of commands do not apply, but eviction stops when a log entry is full.
         """
         keyspace = self._keyspace
         rows = keyspace.rows
@@ -164,7 +164,7 @@ class Eviction:
         keyspace.enter(rules)
 
     def _maybe_evict(self, row_key: bytes, sampled_rank: _Rank) -> None:
-        """Evict a candidate, unless it was used or changed since it was sampled."""
+        """Evict the key at `row_key`, unless it is now a worse candidate than it was at `sampled_rank`."""
         keyspace = self._keyspace
         if self._is_hidden(row_key):
             return

@@ -86,7 +86,7 @@ _EXEC: Final = CommandSpec(
 
 
 class Executor:
-    """The state machine of one Raft group. `StateMachine` documents the methods that the group calls."""
+    """The Raft state machine that runs Redis commands. See `StateMachine` for the methods that Raft calls."""
 
     may_drop_state = True
 
@@ -107,9 +107,9 @@ class Executor:
     ) -> None:
         """Open the state machine on the data in `store`.
 
-        `timer_ns` is the clock for time limits. The default always returns 0. Stored rows are read through
-        `reader`, by default the store itself. `internal_writes` are the commands that features submit, and
-        that clients can't send.
+        `timer_ns` is the clock for time limits. With the default, they never expire. Stored rows are read
+        through `reader`, by default the store itself. `internal_writes` are additional write commands that
+        only the server itself can submit.
         """
         self._store = store
         self._reader = reader or store
@@ -361,7 +361,7 @@ class Executor:
         return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
-        """Return (database, key) for each key that the latest entry set and that clients may wait on."""
+        """Return (database, key) for each watched or blocked-on key that the log entry just built has set."""
         layer = self._overlay.pending.below
         assert isinstance(layer, Layer), "expected an entry that is not stored yet"
         by_key = self.listeners.by_key
@@ -411,7 +411,7 @@ class Executor:
         self._advance(entry_id, self.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, payload: bytes) -> None:
-        """Apply a CLUSTER_VERSION entry. A version below the current one has no effect."""
+        """Apply a log entry that raises the cluster version to the one in `payload`. It is never lowered."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         if (cluster_version := decode_cluster_version(payload)) > self.cluster_version:
             self._overlay.unstored.add({CLUSTER_VERSION_ROW: payload}, ())
@@ -478,7 +478,10 @@ class Executor:
         self._on_table_stored()
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
-        """Notify watching, blocked, tracking and subscribed clients of entries that were just stored."""
+        """Notify WATCH, blocked clients, client-side caches and subscribers of the applied log `entries`.
+
+        `stored` holds their combined row changes. `before_ms` is the cluster time before these entries.
+        """
         keyspace = self.keyspace
         listeners = self.listeners
         for layer, changes in entries:
@@ -533,9 +536,10 @@ class Executor:
     def read(
         self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool = True
     ) -> Reply | Sliced:
-        """Run a read command on the committed data. Return its reply, or `Sliced` if it needs more time.
+        """Run a read command on the committed data, and return its reply.
 
-        Unless `touches` is set, only TOUCH updates the access time of keys (redis CLIENT NO-TOUCH).
+        A slow command such as KEYS returns a `Sliced` instead, which the caller runs in steps. If `touches`
+        is False, no command but TOUCH updates access times (redis CLIENT NO-TOUCH).
 
         Raises ExpiryPending if a key has expired by the reader's clock, `clock_ms`, but not yet by cluster
         time. Raises RowStoreFailure if the disk fails.
@@ -563,7 +567,7 @@ class Executor:
         """Run a single-key read command, such as GET, for all `keys` in bulk. Return one reply per key.
 
         Return None if the keys must be read one by one with `read`, for example because one has the wrong
-        type. Raises RowStoreFailure.
+        type. Raises RowStoreFailure if the disk fails.
         """
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         if (ownership := self.keyspace.ownership) is not None and not ownership.serves(db, keys):
@@ -650,7 +654,7 @@ class Executor:
         )
 
     def digest(self) -> Sliced:
-        """Return an incremental read that computes a checksum of all stored data, for RAFT DIGEST.
+        """Return a task that computes a checksum of all stored data in small steps, for RAFT DIGEST.
 
         Its reply is the checksum in hex, and the log index of the state that the checksum covers.
         """
@@ -671,7 +675,7 @@ def _remove_expired_fields(keyspace: Keyspace, count: int) -> None:
 
 
 def _compared_rows(layer: Layer, first: bytes) -> Rows:
-    """Return the (row key, content) pairs that the replica checksum covers, from the row key `first` on."""
+    """Iterate over the replicated (row key, content) pairs in `layer` from `first` on, for checksumming."""
     keys = CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW
     beside = [(key, row) for key in keys if key >= first and (row := layer.get(key))]
     return chain(beside, layer.scan(max(first, layout.DATA_FIRST), None))

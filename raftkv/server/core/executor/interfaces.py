@@ -85,7 +85,7 @@ class ScriptAborted(Exception):
 
 
 class ScriptEnvironment(Struct, frozen=True):
-    """The executor components available to the scripts of one log entry or one read."""
+    """The objects that a Lua script needs to run Redis commands, such as the keyspace and the ACL users."""
 
     keyspace: Keyspace
     commands: CommandTable
@@ -106,8 +106,9 @@ class RunsScripts(Protocol):
     ) -> Reply:
         """Run a script command in the selected database. Roll back its writes if the script is aborted.
 
-        Raises LimitExceeded at the request's time or size limit, ExpiryPending if it reads a key whose expiry
-        is not committed yet, and RowStoreFailure if the disk fails.
+        `is_out_of_memory` is True if the data exceeds `maxmemory`. Raises LimitExceeded at the request's time
+        or size limit, ExpiryPending if the script reads a key whose expiry is not committed yet, and
+        RowStoreFailure if the disk fails.
         """
 
     def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:

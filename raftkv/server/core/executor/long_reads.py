@@ -75,14 +75,14 @@ class LongReads:
         self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
-        """Return the number of reads that are ready to continue, plus the queued reads if one may start."""
+        """Return the number of runnable slow reads. Queued reads count only below the concurrency limit."""
         if self._queued and len(self._begun) < _BEGUN_MAX:
             return len(self._runnable) + len(self._queued)
         return len(self._runnable)
 
     @property
     def may_begin(self) -> bool:
-        """True if a new read may start immediately."""
+        """True if another slow read may start now: none is queued, and the concurrency limit allows it."""
         return len(self._begun) < _BEGUN_MAX and not self._queued
 
     def held_bytes(self, client_id: int) -> int:
@@ -135,9 +135,9 @@ class LongReads:
             self._group.wake()
 
     def _admit(self) -> None:
-        """Start the next queued read, unless the concurrency limit is reached.
+        """Start the next queued slow read, unless the concurrency limit is reached.
 
-        Reads of clients that may have disconnected start last, and fail early if other clients wait.
+        Clients that may have disconnected go last, and their running reads may be aborted to make room.
         """
         queued = self._queued
         present = (
@@ -153,7 +153,7 @@ class LongReads:
             begin()
 
     def run(self, slice_ms: int) -> None:
-        """Run the next read for about `slice_ms`. Raises RowStoreFailure if the disk fails."""
+        """Continue the next slow read for about `slice_ms`. Raises RowStoreFailure if the disk fails."""
         if self._queued:
             self._admit()
         if not self._runnable:
@@ -183,7 +183,7 @@ class LongReads:
             self._end(read, _INTERNAL_ERROR)
 
     def _maybe_step(self, read: _LongRead) -> bool:
-        """Advance `read` to its next pause. Return False if it must wait for the budget to grant memory.
+        """Run one step of `read`. Return False if it must now wait for memory to hold its growing reply.
 
         Raises StopIteration, whose value is the reply, if the read has ended.
         """

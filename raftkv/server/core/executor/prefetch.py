@@ -1,4 +1,4 @@
-"""Finds the rows that waiting commands and entries will read so that the `Loader` can load them first.
+"""Predicts which RocksDB rows queued commands and log entries will read, so they can be loaded in advance.
 
 The command table gives the keys of a command, but only the handler can determine which pages of a large
 collection it needs. The handler therefore gets a dry run on a scratch keyspace, which stops at the first row
@@ -69,7 +69,7 @@ class _NoRandom(Random):
 
 
 class _RowsInMemory:
-    """A `RowReader` of the stored state that raises _NotInMemory instead of reading a row from the disk."""
+    """Reads committed rows from the caches only. Raises _NotInMemory if a row would need a disk read."""
 
     def __init__(self, store: RowStore, stored: Keyspace) -> None:
         self._store = store
@@ -136,9 +136,9 @@ class Prefetcher:
             yield from self._for_command(read.sink.session.db, args)
 
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
-        """Find the rows that applying the committed log entries `payloads` would read from disk.
+        """Yield the row keys to prefetch before applying the log entries `payloads`, one per iterator.
 
-        These are the rows whose change is logged as a delta. Each row key is yielded in its own iterator.
+        An entry needs a row's old content only if it encodes the change as a delta.
         """
         for payload in payloads:
             for delta in decode_payload(payload).changes.deltas:
@@ -165,7 +165,8 @@ class Prefetcher:
         """Yield the row keys that must be loaded from disk before a command uses `key`.
 
         The key's own row comes first, then the pages of a large collection. `dry_run` does a dry run of the
-        command, and returns the first row that is not in memory.
+        command, and returns the first row that is not in memory. With `is_write`, even a cached key's row may
+        be needed, because the change is logged as a delta against the row in RocksDB.
         """
         stored = self._executor.keyspace
         if not stored.serves(db, key):  # it may be incomplete
@@ -191,7 +192,7 @@ class Prefetcher:
     def _dry_run(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
         """Do a dry run of a command. Return the key of the first needed row that is not in memory.
 
-        Return None if the command finishes or reaches a limit without needing such a row.
+        Return None if the command finishes, or exceeds the dry run's time or size limit, without such a row.
         """
         try:
             scratch = self._open_scratch()

@@ -73,7 +73,7 @@ class ReadRunner:
         """Run and answer up to `_READERS_MAX` of `reads`, stopping at the deadline `end_ns`.
 
         Return the reads that have not run. `clock_ms` is the current time, for key expiry. Raises
-        RowStoreFailure.
+        RowStoreFailure if the disk fails.
         """
         self._unanswered_count = 0
         try:
@@ -120,7 +120,7 @@ class ReadRunner:
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
-        """Run the reads `alike` with one lookup. `bulk` is their common (command, database, RESP version).
+        """Look up the keys of all reads in `alike` together. They share `bulk`: (command, db, protocol).
 
         Return one item per read: its encoded replies, or None if its requests must run one by one instead,
         for example because the replies are large.
@@ -200,8 +200,8 @@ class ReadRunner:
     def _maybe_keep(self, read: WaitingRead, size_bytes: int, position: int) -> bool:
         """Request `size_bytes` of memory for the reply to request number `position` in the batch `read`.
 
-        Return True if granted. Otherwise the caller must drop the reply. If that was the batch's first
-        request, the batch is retried automatically once memory is free.
+        Return False if the memory is unavailable, in which case the caller must drop the reply. If `position`
+        is 0, the batch is then retried automatically once memory is free.
         """
         if read.has_memory and not position:
             return True
@@ -224,7 +224,8 @@ class ReadRunner:
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
         """Resubmit a delayed read. Its earlier leadership check is still valid, and is not repeated.
 
-        `has_memory` is True if the read waited for reply memory, and False if it waited for other slow reads.
+        `has_memory` is True if it was waiting for memory to hold its reply, and False if it was waiting for
+        slow reads such as KEYS to finish.
         """
         read.has_memory = has_memory
         read.may_be_long = not has_memory

@@ -1,7 +1,7 @@
 """Records script activity for CLIENT TRACKING and MONITOR. No I/O.
 
-Only the node that runs a script sees its calls. The keys that it has read travel to the caller's node with
-the reply. The calls themselves are shown only to this node's monitors.
+Only the node that runs a script sees the script's commands, so only its MONITOR clients get them. The names
+of the keys that the script read are sent to the client's node with the reply.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ReadKeys:
 class TrackedRead(NamedTuple):
     """The keys that a script read, sent with its reply to the client's node for CLIENT TRACKING.
 
-    In the log it is an array that starts with a number, whereas a `Publication` starts with bytes.
+    Once serialized, it is told apart from a pub/sub message by its first field, which is a number.
     """
 
     #: Index of the request's reply in the `Answer`.
@@ -103,12 +103,12 @@ class MonitoredCalls:
         self._release(calls, is_shown=is_shown)
 
     def on_stored(self, index: int) -> None:
-        """Send the script calls of the entries up to `index` to MONITOR clients."""
+        """Send MONITOR clients the buffered script commands of the applied log entries up to `index`."""
         while self.held and self.held[0][0] <= index:
             self._release(self.held.popleft()[1], is_shown=True)
 
     def discard_after(self, index: int) -> None:
-        """Drop the calls of the entries after `index`, which another leader has replaced."""
+        """Drop the buffered script commands of log entries after `index`, which a new leader overwrote."""
         while self.held and self.held[-1][0] > index:
             self._release(self.held.pop()[1], is_shown=False)
 

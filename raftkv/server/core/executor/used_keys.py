@@ -67,7 +67,7 @@ class UsedKeys:
                         self._keys.append((session.db, key))
 
     def on_tick(self, links: Transport) -> None:
-        """Send the sampled keys to all peers if the interval has passed, and start a new sample.
+        """Send the sample of recently read keys to all peers, at most every 50 ms, and start a new one.
 
         Keys are sampled only while `maxmemory` is set and the policy is LRU.
         """

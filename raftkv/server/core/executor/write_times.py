@@ -1,8 +1,8 @@
 """Records how long writes take, from their submission to their reply, and reports the slow ones.
 
-The work is done once per batch. The histograms count all its commands. SLOWLOG gets its oldest command,
-or with a low threshold all commands that this node has forwarded.
-INFO and LATENCY HISTOGRAM count the whole batch under the name of one of its commands.
+Latency is measured once per batch of writes, and counted in the histograms once for each command. INFO and
+LATENCY HISTOGRAM attribute the whole batch to one command name. SLOWLOG records only the oldest command of a
+batch or, if its threshold is low, every command that this node forwarded to the leader.
 """
 
 from __future__ import annotations

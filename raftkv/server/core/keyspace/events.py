@@ -128,7 +128,7 @@ class Events:
                 self.add(DEL, db, key)
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
-        """Record the old type of a changed key, and emit `expired` if its old value had expired.
+        """Remember a key's type just before it is written, and emit `expired` if the key had expired.
 
         `record` must still hold the key's old state. Raises TooLarge at the write size limit.
         """

@@ -1,4 +1,4 @@
-"""Keeps collections open between the calls of one script so that each is decoded and written only once.
+"""Keeps collections in memory ("open") while a script runs, so each is decoded and written only once.
 
     redis.call("HSET", "h", "a", 1)     opens h, and changes it in memory
     redis.call("HSET", "h", "b", 2)     changes it in memory

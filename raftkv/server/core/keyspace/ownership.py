@@ -100,7 +100,7 @@ class Ownership:
         return all(map(self._mask.__getitem__, map(slot_of, keys)))
 
     def serves(self, db: int, keys: Iterable[bytes]) -> bool:
-        """True if the shard serves all `keys` of the database `db`. Slots matter only in database 0."""
+        """True if this shard accepts requests for all `keys` in `db`. Only database 0 is split by slot."""
         return self.has_keys(keys) if db == 0 else self.is_serving
 
     def visible(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:

@@ -25,7 +25,7 @@ _NEAR_ROW_BYTES_MAX: Final = 64 << 10
 
 @dataclass(slots=True)
 class KeyScans:
-    """Iterates over the keys of one database. Keys that have expired by `now_ms` get the type ABSENT."""
+    """Iterates over the keys of one database. Keys expired at `now_ms` are yielded as missing (ABSENT)."""
 
     pending: WriteBatch
     physical_db: int
@@ -37,8 +37,8 @@ class KeyScans:
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
 
-        The function reads from `db_cache` unless the cached value is newer than the log entry `index`. For a
-        large string, it returns the content if `joins` is True, and otherwise only the metadata.
+        `index` is the snapshot's log index. Values in `db_cache` are used unless they are newer. For a large
+        string, the function returns the content if `joins` is True, and otherwise only the metadata.
         """
         find = self.pending.view()
         buckets = db_cache.buckets
@@ -74,7 +74,7 @@ class KeyScans:
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
     def first_hidden_slot(self, first: int) -> int:
-        """Return the lowest slot at or after `first` that the shard does not serve, or SLOT_COUNT if none."""
+        """Return the lowest hash slot from `first` on that this shard does not own, or SLOT_COUNT if none."""
         ownership = self.ownership
         if ownership is None or ownership.physical_db != self.physical_db or first >= SLOT_COUNT:
             return SLOT_COUNT
@@ -85,9 +85,9 @@ class KeyScans:
     ) -> tuple[Iterator[Found], ScanCursor]:
         """Return an iterator over the keys for one SCAN reply, starting at `cursor`, and the next cursor.
 
-        The iterator reads a snapshot taken now. It yields (key, type, size), with the type ABSENT for an
+        The iterator reads a snapshot taken now. It yields (key, type, row size), with the type ABSENT for an
         expired key. It ends after `count` keys, or when `has_space` returns False for a key's size in bytes,
-        but never between keys of the same hash.
+        but never between keys with the same cursor value.
 
         The next cursor is set once the iterator is exhausted. It is 0 if no keys remain before `end_slot`.
         """
@@ -105,7 +105,7 @@ class KeyScans:
         """Iterate over (key, type, size) from a random position, for RANDOMKEY, using a snapshot taken now.
 
         The result has at least `count` live keys, if that many exist. The random number `drawn` selects the
-        starting slot and key hash. Keys that follow a large gap in the storage order are more likely.
+        starting slot and key hash. Keys that follow a large gap in the storage order are picked more often.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
@@ -130,7 +130,7 @@ class KeyScans:
         return self._keys_in(chain.from_iterable([self.pending.scan(*part) for part in parts]))
 
     def keys_in_slots(self, slots: range) -> Iterator[Found]:
-        """Iterate over (key, type, size) for `slots`, using a snapshot taken now. Expired keys are ABSENT."""
+        """Iterate over (key, type, size) for a snapshot of hash `slots`. Expired keys have type ABSENT."""
         first, _ = layout.slot_range(self.physical_db, slots[0])
         _, end = layout.slot_range(self.physical_db, slots[-1])
         return self._keys_in(self.pending.scan(first, end))

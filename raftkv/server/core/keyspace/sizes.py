@@ -38,7 +38,7 @@ class DataSizes:
     __slots__ = ("split", "total_bytes")
 
     def __init__(self, sizes: Mapping[int, int]) -> None:
-        """Initialize from `sizes`, the size in bytes of each physical database, with database 0 selected."""
+        """Initialize from `sizes`, {on-disk database number: bytes}. Writes count toward db 0 at first."""
         self.total_bytes = sum(sizes.values())
         self.split = _split(sizes, 0)
 
@@ -51,10 +51,7 @@ class DataSizes:
             self.split = _split(self.by_physical_db(), physical_db)
 
     def restore(self, total_bytes: int, split: Split) -> None:
-        """Roll the data sizes back to the values that were saved before a write.
-
-        `split` records how `total_bytes` was divided among the databases. The same database stays selected.
-        """
+        """Undo a write's size changes, given the fields `total_bytes` and `split` as they were before it."""
         selected = self.split[0]
         self.total_bytes = total_bytes
         self.split = split

@@ -56,8 +56,8 @@ class MovedSlots:
     def read_keys(self) -> set[bytes] | None:
         """Return the keys in the migrated slots for client-side cache invalidation, or None if too many.
 
-        Keys that the same log entries wrote, and that this shard serves, are left out because they are
-        invalidated as ordinary writes.
+        A key that this shard serves is omitted if it was written in the same commit as the slot change,
+        because that write already invalidates it.
         """
         prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
         keys = set()
@@ -123,7 +123,10 @@ class KeyListeners:
             del self.by_key[key]
 
     def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
-        """Call the listeners of the keys and databases that a log entry's `changes` affect."""
+        """Call the listeners of the keys and databases that a log entry's `changes` affect.
+
+        `set_and_removed` holds the row keys of keys that the entry set and then deleted again.
+        """
         by_key = self.by_key
         database_at = keyspace.database_map.database_at
         keys: dict[tuple[int, bytes], bool] = {}
@@ -164,7 +167,7 @@ class KeyListeners:
             self._of_moved_slots(moved)
 
     def count_memory(self, size_bytes: int) -> None:
-        """Add `size_bytes` to the memory counted for watched and awaited keys. Negative values release it."""
+        """Add `size_bytes`, which may be negative, to the memory usage of WATCH and blocked clients."""
         self.size_bytes += size_bytes
 
     def notify_all(self) -> None:

@@ -23,7 +23,7 @@ def find_user(node: NodeView, name: bytes) -> User | None:
 
 
 def required_digests(node: NodeView) -> list[bytes]:
-    """Return the digests of the passwords from `requirepass` or its file. Empty if neither is set."""
+    """Return the password digests for `requirepass` or `requirepass_file`. Empty if neither is set."""
     config = node.settings.config
     passwords = dict.fromkeys((config.requirepass, *config.extra_passwords))
     return [digest_of(each.encode("utf-8", "surrogateescape")) for each in passwords if each]
@@ -48,8 +48,8 @@ def is_local(session: Session) -> bool:
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
     """True if the client may authenticate as `user` with `password` (None if it supplied none).
 
-    Protected mode limits users with the `nopass` rule to this machine and to clients with a certificate.
-    With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
+    In protected mode, a `nopass` user accepts only local clients and clients with a certificate. If
+    `tls_auth_clients_user` is on, a TLS client needs a password unless its certificate names `user`.
     """
     config = session.node.settings.config
     if user.name == session.connection.certified_name:

@@ -64,7 +64,7 @@ class Tally(msgspec.Struct, array_like=True):
     is_refused: bool = False
 
     def add(self, other: Tally) -> None:
-        """Add another tally to this one. Raises ValueError if the number of counts differs."""
+        """Merge in the counts and channel names of `other`. Raises ValueError if `counts` lengths differ."""
         self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
         self.names += other.names
         self.is_refused |= other.is_refused
@@ -86,12 +86,12 @@ class PubSubView(Protocol):
     ) -> Reply | LateReply:
         """Publish a message, count subscribers or list channels, depending on `verb`.
 
-        `shape` turns the resulting `Tally` into the reply. With `all_nodes`, the tallies of the peers are
-        added first, so the result is a `LateReply` if there are peers.
+        `shape` builds the reply from the resulting counts or names. With `all_nodes`, the peers' results are
+        included too. If there are peers, the return value is then a `LateReply`, which is filled in later.
         """
 
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Answer a PUBSUB query for all nodes without waiting, using the latest reports from the peers."""
+        """Return cluster-wide counts or channels for PUBSUB, from the peers' last reported subscriptions."""
 
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
         """Count the distinct patterns of all nodes. Without `may_wait`, use the peers' last reports."""
@@ -99,7 +99,7 @@ class PubSubView(Protocol):
 
 @dataclass(slots=True)
 class Topic:
-    """A channel or pattern with subscribers."""
+    """A pub/sub channel or pattern, and the clients that subscribe to it."""
 
     kind: TopicKind
     name: bytes

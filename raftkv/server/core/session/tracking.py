@@ -11,9 +11,8 @@ To prevent this, the keys of a request stay "open" until its reply is sent. Keys
 invalidated right after the reply, and the rest are registered. As in Redis, tracking ignores the database
 number.
 
-The keys of a script are known only after it has run. They are opened before the first change that may follow
-the script is reported: immediately for a read-only script, and otherwise when the script's log entry is
-stored.
+A script's keys are known only after it has run, but must be open before any later change is reported. They
+are opened immediately for a read-only script, and otherwise when the script's log entry is stored.
 """
 
 from __future__ import annotations
@@ -103,9 +102,9 @@ class Tracker:
         self.is_redirect_broken = True
 
     def on_read(self) -> None:
-        """Discard the invalidations held for the client's pending read, because that read has just run.
+        """Forget which keys changed while the client's read was queued. Call this when the read has run.
 
-        Its reply already reflects all changes up to now.
+        The reply already reflects those changes, so they need no invalidation.
         """
         self.stale = set()
 
@@ -122,11 +121,11 @@ class TrackedKeys:
         *,
         bytes_max: int,
     ) -> None:
-        """Set up tracking. `send` delivers an invalidation: an encoded array of keys, or None for all keys.
+        """Set up CLIENT TRACKING. `send` delivers an invalidation: encoded keys, or None for all keys.
 
         `take_sole_writer` is used for NOLOOP. It returns the id of the client that caused all changes since
         its last call, or 0 if in doubt. `script_reads` returns the keys that each client's scripts have read
-        in the log entries that are being stored.
+        in the log entries that are being stored. `bytes_max` limits the memory for tracked keys.
         """
         self._listeners = listeners
         self._send = send
@@ -184,6 +183,7 @@ class TrackedKeys:
         """Start recording changes to `keys`, which a client is about to read. Call `close` after replying.
 
         If `keys` is None, or takes too much memory, `close` invalidates the client's whole cache.
+        `has_script` is True if the request runs a script, whose keys are added later.
         """
         self._take_open(tracker)
         self._open[tracker] = set()
@@ -350,8 +350,8 @@ class TrackedKeys:
 def _compile_patterns(user: User) -> int:
     """Compile and cache the ACL key patterns that `user` may read, and return the estimated CPU cost.
 
-    The cost is expressed in bytes, to be deducted from the work budget for one commit's BCAST invalidations.
-    It is 0 if there was nothing to compile.
+    The cost is in the unit of `_BROADCAST_BYTES_MAX`, which limits the CPU time that each commit spends on
+    CLIENT TRACKING BCAST. It is 0 if there was nothing to compile.
     """
     if "readable" in vars(user) or user.readable is None:
         return 0
@@ -360,10 +360,10 @@ def _compile_patterns(user: User) -> int:
 
 
 def _readable_array(user: User, keys: list[bytes], available_bytes: int) -> tuple[Encoded | None, int]:
-    """Return (RESP array of the `keys` that `user` may read, remaining work budget).
+    """Return (RESP array of the `keys` that `user` may read, what remains of `available_bytes`).
 
-    `available_bytes` is the work budget, from which the cost of filtering is deducted. The array is None if
-    the user may read none of the keys, or if the budget is used up.
+    `available_bytes` limits CPU time, measured in bytes of keys processed. The array is None if the user may
+    read none of the keys, or if that limit is reached.
     """
     available_bytes -= _size_of(keys)
     if user.readable:

@@ -26,7 +26,8 @@ class StringValue:
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
         """Load the string at `key`.
 
-        Raises WrongType for another type, and ExpiryPending if the key has expired only by the local clock.
+        Raises WrongType for another type, and ExpiryPending if the key has expired by this node's clock, but
+        not yet by cluster time.
         """
         record = keyspace.find(key)
         if record is not None and record.kind not in (STRING, LARGE_STRING):
@@ -54,7 +55,7 @@ class StringValue:
         return b"".join(map(self._chunk, numbers))[skipped : skipped + end - first]
 
     def write(self, offset: int, part: bytes) -> None:
-        """Write `part` at `offset`, zero-padding any gap before it. Raises StringTooLong."""
+        """Write `part` at `offset`, zero-padding any gap. Raises StringTooLong past the string size limit."""
         end = offset + len(part)
         self.length = max(self.length, end)
         self._keyspace.check_length(end)

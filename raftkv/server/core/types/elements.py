@@ -1,8 +1,8 @@
 """Fast paths for the most common collection commands, which read, add or pop a single element.
 
-A small collection that stays small is edited directly in its row, at half the cost of opening it. The bulk
-functions open a collection once for all consecutive commands on its key. They may stop early, and return one
-reply for each command that they ran.
+A small collection that stays small is edited directly in its row, at half the cost of building a `Collection`
+object. The bulk functions load a collection once for all consecutive commands on its key. They may stop
+early, and return one reply for each command that they ran.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _NEW: Final = bytes((LISTPACK,))
 def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
     """Return the record of the collection at `key` without decoding it, or None if the key is missing.
 
-    Raises WrongType if its type is not `kind`, and ExpiryPending if it has expired only by the local clock.
+    Raises WrongType if its type is not `kind`, and ExpiryPending if it has expired by this node's clock, but
+    not yet by cluster time.
     """
     if key in keyspace.opened.by_key:
         keyspace.opened.close(key)
@@ -48,7 +49,7 @@ def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> R
 def _should_open(keyspace: Keyspace, key: bytes) -> bool:
     """True if the running script should keep the collection at `key` decoded in memory.
 
-    This is the case if the script already holds it, or if the current log entry has written the key, which
+    This is the case if it is in memory already, or if the current log entry has written the key, which
     suggests repeated use. For a key that changes only once, keeping it decoded is a third slower.
     """
     if key in keyspace.opened.by_key:
@@ -61,7 +62,7 @@ def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.
     """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
 
     Return None if the collection is larger or missing, or has expiring fields. Raises WrongType if its type
-    is not `kind`, and ExpiryPending if it has expired only by the local clock.
+    is not `kind`, and ExpiryPending if it has expired by this node's clock, but not yet by cluster time.
     """
     record = find_collection(kind, keyspace, key)
     if record is None:
@@ -76,7 +77,8 @@ def get_element(
     """Return the value of a field or member, or None if it does not exist.
 
     With `peeks`, a large hash value is not loaded, and a `Reference` to it is returned instead. Raises
-    WrongType if the key's type is not `kind`, and ExpiryPending if it has expired only by the local clock.
+    WrongType if the key's type is not `kind`, and ExpiryPending if it has expired by this node's clock, but
+    not yet by cluster time.
     """
     if key in keyspace.opened.by_key:
         table = kind.open(keyspace, key, flushes=False)
@@ -160,8 +162,8 @@ def set_elements(
 ) -> list[Any]:
     """Run a batch of single-element HSETs, SADDs or ZADDs. Return 1 for each new element, else 0.
 
-    Command i sets `names[i]` of `keys[i]` to `values[i]`. The result is shorter than `keys` if the work limit
-    ends the batch early. Raises WrongType if a key's type is not `kind`, or TooLarge at the write size limit.
+    Command i sets `names[i]` of `keys[i]` to `values[i]`. A batch that reads too much data stops early, with
+    fewer results. Raises WrongType if a key's type is not `kind`, or TooLarge at the write size limit.
     """
     found: list[Any] = []
     work_end = keyspace.work + _WORK_MAX
@@ -210,8 +212,8 @@ def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[by
 def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: Sequence[bytes]) -> list[Any]:
     """Run a batch of single-item LPUSHes or RPUSHes. Return the list length after each push.
 
-    Command i pushes `items[i]` to `keys[i]`. The result is shorter than `keys` if the work limit ends the run
-    early. Raises WrongType if a key is not a list, and TooLarge at the write size limit.
+    Command i pushes `items[i]` to `keys[i]`. A batch that reads too much data stops early, with fewer
+    results. Raises WrongType if a key is not a list, and TooLarge at the write size limit.
     """
     lengths: list[int] = []
     work_end = keyspace.work + _WORK_MAX
@@ -225,8 +227,8 @@ def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: S
 def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
     """Run one LPOP or RPOP for each of `keys`. Return the popped items, with None for a missing list.
 
-    The result is shorter than `keys` if the work limit ends the batch early. Raises WrongType if a key is not
-    a list, and TooLarge at the write size limit.
+    A batch that reads too much data stops early, with fewer results. Raises WrongType if a key is not a list,
+    and TooLarge at the write size limit.
     """
     popped: list[bytes | None] = []
     work_end = keyspace.work + _WORK_MAX
@@ -249,10 +251,10 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
 
 
 def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.Page) -> bool:
-    """Store `page`, all elements of a small collection, inline as the value of `key`, and return True.
+    """Store `page`, all elements of a small collection, in the row of `key`, and return True.
 
-    The key keeps the type and expiry in its `record`. If it does not exist, it is created as a list. Return
-    False, and store nothing, if the elements exceed the limits for inline storage.
+    The key keeps the type and expiry in its `record`. A missing key is created as a list. Return False, and
+    store nothing, if the elements are too many or too large for one row.
     """
     row = pack(page)
     if len(row) > btree.SMALL_BYTES_MAX or len(page) > btree.SMALL_COUNT_MAX:

@@ -92,7 +92,7 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
     """Run a batch of `SET key value` requests, and return their replies.
 
-    If replacing large values exceeds the work limit, only the leading requests run and get a reply.
+    The batch stops early if it reads too much old data. There are then fewer replies than `keys`.
     """
     work_end = keyspace.work + _SETS_WORK_MAX
     for first in range(0, len(keys), _SETS_AT_ONCE):
@@ -203,8 +203,8 @@ _GETEX_CONFLICTS: Final = {b"persist": b""}
 def _meets_condition(keyspace: Keyspace, key: bytes, comparison: bytes, given: bytes) -> bool:
     """True if the string at `key` meets the condition IFEQ, IFNE, IFDEQ or IFDNE for the argument `given`.
 
-    A missing key differs from every value and digest. Raises WrongType, and CommandError for a digest of the
-    wrong length.
+    A missing key differs from every value and digest. Raises WrongType if the key is not a string, and
+    CommandError for a digest of the wrong length.
     """
     if comparison in (b"ifeq", b"ifne"):
         return (keyspace.get_string(key, len(given)) == given) == (comparison == b"ifeq")
