@@ -73,8 +73,8 @@ def run_node(
 ) -> int:
     """Run one node until it is told to stop. Return the exit code of the process (0 if it stopped cleanly).
 
-    `config_path` is the file that CONFIG REWRITE writes to, if there is one. With `parent_pid`, the node
-    stops when that process dies.
+    `config_path` is the file that CONFIG REWRITE writes to, if there is one. `serve_http` runs the HTTP
+    server, if any. With `parent_pid`, the node stops when that process dies.
     """
     output = LogOutput(config)
     if names := ", ".join(kubernetes_variables(os.environ)):
@@ -201,7 +201,7 @@ def _start_again(
     """Restart the node by `exec` of the same command line so that startup recovery runs.
 
     For the data and the clients, this looks like a crash. The pid is unchanged, so no supervisor is needed.
-    If the node `is_stopping`, for example right after its removal, exit and leave recovery to the next start.
+    If `is_stopping()` reports that a shutdown is in progress, exit instead; recovery runs at the next start.
     """
     if isinstance(reason, StateCorrupted):
         log_before_exit(log.error, "restarting the node: %s", reason, extra={"event": "state_corrupt"})

@@ -29,7 +29,7 @@ class SmallestNodeTracker:
         self._is_writing = False
 
     def find(self, status: NodeStatus) -> SmallestNode | None:
-        """Return the known node with the least memory, or None if all nodes have the same amount."""
+        """Return the node that reported the least memory, or None if all nodes reported the same amount."""
         nodes = self._nodes(status)
         known = [each for each in nodes if each.memory >= MEMORY_MIN]
         stored = self._node.settings.smallest_node
@@ -51,7 +51,7 @@ class SmallestNodeTracker:
         return nodes
 
     def on_second(self, status: NodeStatus) -> None:
-        """On the leader, store which node has the least memory, if that has changed.
+        """On the leader, update the cluster setting that names the node with the least memory, if needed.
 
         A failed write is retried by the next call.
         """

@@ -25,7 +25,7 @@ _ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"MEMBERS"), (b"RAFT", b"DRAIN
 
 
 class WaitingPorts:
-    """Listens on the client ports until the node joins a cluster, to tell `raftkv status` why it waits."""
+    """Temporary client listeners that tell `raftkv status` why the node has not joined a cluster yet."""
 
     def __init__(self, config: ServerConfig, secrets: ServerSecrets, ports: dict[int, BoundPort]) -> None:
         """Prepare to listen on `ports`, which maps each client port number to its bound socket."""
@@ -60,7 +60,7 @@ class WaitingPorts:
         self._acceptors.append(acceptor)
 
     def add(self, transport: asyncio.Transport) -> None:
-        """Register a new connection."""
+        """Track a new client connection, and close the oldest one if there are now too many."""
         self._transports.append(transport)
         if len(self._transports) > _CONNECTIONS_MAX:
             self._transports.pop(0).abort()
@@ -82,7 +82,7 @@ class WaitingPorts:
         return self._reason if may_know else "see its log for the reason"
 
     async def aclose(self) -> None:
-        """Stop accepting, and close all connections."""
+        """Stop accepting clients, and close all open connections."""
         for acceptor in self._acceptors:
             await acceptor.close()
         for transport in self._transports:
@@ -105,7 +105,7 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Answer RAFT INFO, MEMBERS or DRAIN with an error that says why the node has not joined a cluster.
 
-        Any request closes the connection, so a client must pipeline its AUTH with the request.
+        The connection closes after the first batch of requests, so AUTH must be pipelined with the command.
         """
         requests = self._parser.read(data)
         if requests and tuple(word.upper() for word in requests[-1][:2]) in _ANSWERED:

@@ -46,7 +46,7 @@ _COMMANDS, _OPTIONS = (
 
 
 def refusal_reason(name: bytes) -> str | None:
-    """Return why a command or subcommand, such as `cluster|migration`, is unsupported. None if unlisted."""
+    """Return why the command `name` (e.g. `cluster|migration`) is unsupported. None if no reason is known."""
     family, dot, _ = name.partition(b".")
     return _COMMANDS.get((family + b".*" if dot else name).lower())
 

@@ -130,9 +130,9 @@ class Caller(asyncio.Transport):
             raise HttpError(refused.reply.text) from None
 
     def is_allowed(self, *args: bytes) -> bool:
-        """True if the user's ACL rules allow the command `args`. Raises CommandError if it is invalid.
+        """True if the user may run the command `args`. Raises CommandError for an invalid command.
 
-        Returns False if the command must wait for this node to catch up, because its ACLs may be stale.
+        Returns False if the check requires up-to-date ACLs and this node has not caught up yet.
         """
         spec = self.server.commands.resolve([*args])
         return self.session.user.allows(spec, [*args]) and not must_wait_for_users(self.session, spec)
@@ -159,7 +159,7 @@ class Caller(asyncio.Transport):
             raise HttpError(_OVERLOADED)
 
     def measure(self) -> Usage:
-        """Return this request's memory usage and transfer progress, for the memory budget."""
+        """Return this request's buffered and transferred byte counts, to enforce client memory limits."""
         usage = self._connection.measure()
         if self._end is None:
             usage.request_bytes = max(usage.request_bytes, self._body_bytes)
@@ -168,7 +168,10 @@ class Caller(asyncio.Transport):
         return usage
 
     def release_memory(self, *, must_close: bool) -> None:
-        """Free this request's memory by failing it with an error if possible, or else by disconnecting."""
+        """Abort this request to free its buffers for other clients.
+
+        The client gets an error response, or is disconnected if that is impossible or `must_close` is set.
+        """
         if (self._awaits_memory or self._unparsed) and not must_close:
             self._unparsed.clear()
             self._finish(_OVERLOADED if self._is_reading else _DROPPED)

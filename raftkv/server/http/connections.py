@@ -94,7 +94,7 @@ class HttpConnections:
             next_slice.set()
 
     def maybe_admit(self, connection: HttpConnection) -> bool:
-        """Admit the request on `connection`. Return False if the concurrent request limit is reached."""
+        """Count `connection` toward the concurrent request limit. Return False if the limit is reached."""
         if len(self.busy) >= self._busy_max:
             return False
         self.busy.add(connection)
@@ -137,16 +137,16 @@ class HttpConnection(asyncio.Protocol):
         self.wait_for_time_slice = connections.wait_for_time_slice
 
     def maybe_admit(self) -> bool:
-        """Admit the current request. Return False if the concurrent request limit is reached."""
+        """Count this request toward the concurrent request limit. Return False if the limit is reached."""
         return self._connections.maybe_admit(self)
 
     def count_handled(self, size_bytes: int) -> None:
-        """Count `size_bytes` of the body or reply as processed so that the request does not look stalled."""
+        """Record that the server read, parsed or wrote `size_bytes` for a request, for stall detection."""
         self._handled_bytes += size_bytes
 
     @property
     def progress_bytes(self) -> int:
-        """The bytes processed plus the bytes acknowledged by the client, used to detect stalled requests."""
+        """A stall detection counter: bytes that the server read, parsed or wrote, plus TCP-acked bytes."""
         return self._handled_bytes + (
             0 if self._transport.is_closing() else acknowledged_bytes(self._transport)
         )
@@ -200,7 +200,8 @@ class HttpConnection(asyncio.Protocol):
     async def _feed(self, bytes_max: int, *, stops_at_empty_line: bool = False) -> bytes:
         """Pass up to `bytes_max` received bytes to aiohttp's parser, and return them.
 
-        Waits until there is input, and until the event loop has time for HTTP work.
+        Waits until there is input, and until the event loop has time for HTTP work. With
+        `stops_at_empty_line`, stops after the first empty line, such as the one that ends the headers.
         """
         await self._has_input.wait()
         await self.wait_for_time_slice()

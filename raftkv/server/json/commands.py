@@ -115,7 +115,7 @@ def _optional_path(args: list[bytes], position: int = 2) -> Path:
 def _find(
     keyspace: Keyspace, search: Search, path: Path, *, only_first: bool = False
 ) -> Generator[None, None, list[Match]]:
-    """Return the values that `path` selects in the document of `search`. This yields to allow pauses.
+    """Evaluate `path` with `search`, and return the matches. Yields regularly so that the caller can pause.
 
     Raises TooLarge or CommandError if the matches need more memory than a write or a reply may use.
     """
@@ -141,8 +141,8 @@ def _open_to_read(
 ) -> Generator[None, None, Search]:
     """Parse the parts of the JSON `text` that `paths` need, and return a `Search` that evaluates paths on it.
 
-    With `is_deep`, the children of the selected values are parsed too. This generator yields once before
-    parsing so that a read that has to wait holds only the text, and not the much larger parsed form.
+    With `is_deep`, the children of the selected values are parsed too. Yields once before parsing so that a
+    command that is paused there holds only the text, not the much larger parsed document.
     """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP) if len(text) < WORK_PER_STEP else WORK_PER_STEP
     yield
@@ -287,9 +287,9 @@ def _describe(
 ) -> Steps:
     """Return `describe(value)` for each value that `path` selects in the document `text`.
 
-    `describe` returns None for a value of the wrong type. A legacy path (without `$`) yields only the first
-    result: `no_match` if nothing is selected, and `other_type` if the value has the wrong type. Without
-    `is_deep`, the children of a value may be unparsed.
+    `describe` returns None for a value of the wrong type. A legacy path (without `$`) gets a single result:
+    that of the first match, `no_match` if there is none, or `other_type` if the value has the wrong type. Set
+    `is_deep` if `describe` needs nested values to be parsed too.
     """
     search = yield from _open_to_read(keyspace, text, [path], is_deep=is_deep)
     results = ReplyBuilder(keyspace)
@@ -650,7 +650,8 @@ def _change(
     """Edit the document at `key`: call `change` for each match of `path` whose type is among `kinds`.
 
     Return one result per match, which is None for a value of another type. The document is saved unless all
-    results are None. `added` has the JSON texts that `change` adds to each match, for the memory check.
+    results are None. `added` has the JSON texts that `change` inserts at each match, whose total size is
+    first checked against the command's memory limit.
     """
     search = Search(keyspace, decode_along(_existing_text(keyspace, key), [path]))
     matches = finish(keyspace, _find(keyspace, search, path))

@@ -144,7 +144,7 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
 
 @dataclass(slots=True)
 class Document:
-    """A document that RESTORE has decoded. It has `save` so that RESTORE can treat it like other types."""
+    """A JSON document decoded by RESTORE but not yet stored. `save` writes it to `key`."""
 
     keyspace: Keyspace
     key: bytes
@@ -155,7 +155,7 @@ class Document:
 
 
 def fault_of(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> str:
-    """Describe the corruption in a stored JSON document, or return "" if the document is intact."""
+    """Describe any corruption in the JSON document `stored`, or return "". `get_page` reads large values."""
     if not stored or stored[0] & ~LARGE != RAW:
         return "corrupt JSON document: invalid first byte"
     try:

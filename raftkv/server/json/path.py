@@ -77,7 +77,7 @@ class Segment:
 
     @property
     def is_static(self) -> bool:
-        """True if the segment is a single name or index."""
+        """True if this JSON path segment selects a single name or index, such as `.a` or `[0]`."""
         return not self.is_recursive and len(self.selectors) == 1 and type(self.selectors[0]) in (str, int)
 
 
@@ -138,7 +138,8 @@ class Match(msgspec.Struct, gc=False):
 class Search:
     """Evaluates JSON paths on one document. The parts that the paths visit must already be parsed.
 
-    Costly operations, such as regex matches, add to `keyspace.work` so that the caller knows when to pause.
+    Costly operations, such as regex matches, increase the cost counter `keyspace.work`, which the caller
+    checks to decide when to let other commands run.
     """
 
     def __init__(self, keyspace: Keyspace, root: Value) -> None:
@@ -154,7 +155,7 @@ class Search:
     def matches(self, segments: tuple[Segment, ...], start: Match | None = None) -> Iterator[Match | None]:
         """Yield the values that the path `segments` select below `start` or the root, depth first.
 
-        None is yielded in between so that the caller can pause even while nothing matches. Raises
+        Also yields None regularly so that the caller can pause a long search that finds no matches. Raises
         CommandError if a filter's regular expression is too costly.
         """
         first = Match(self._top, 0, self.root) if start is None else start
@@ -292,9 +293,9 @@ def _compile_regex(pattern: bytes) -> Any:
 
 
 def _keys_of(container: Value, selector: Selector) -> Iterable[Any]:
-    """Return the names or indexes in an object or array that `selector` chooses.
+    """Return the member names or array indexes of the JSON `container` that the path `selector` selects.
 
-    For a filter, all names or indexes are returned, and the caller must test each value.
+    A filter such as `?(@>0)` is not evaluated here: all names or indexes are returned for the caller to test.
     """
     if selector is None or isinstance(selector, Condition):
         return container if type(container) is dict else range(len(container))

@@ -149,7 +149,7 @@ def _peers_of(probe: NodeProbe) -> Iterable[Address]:
 
 
 async def _fetch_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
-    """Query all other shards. Return this node's cluster view, and their health by shard number."""
+    """Query all other shards. Return this node's cluster view, and the queried shards' health by number."""
     view = cluster_view(probe.shards, probe.node, is_tls=False)
     known = probe.shards.map.others()
     groups = {}
@@ -169,7 +169,7 @@ async def _fetch_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupS
 async def _fetch_all(
     probe: NodeProbe, addresses: Iterable[Address], body: bytes, kind: type[_Response]
 ) -> list[_Response]:
-    """Send a report request to all peer `addresses` concurrently. Return the responses, decoded as `kind`.
+    """Send the status request `body` to all `addresses` concurrently. Return responses decoded as `kind`.
 
     Nodes that fail or time out are omitted. The transport logs connection failures.
     """

@@ -417,7 +417,7 @@ def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:
 
 
 def _addresses_in(report: NodeReport) -> dict[str, list[str]]:
-    """Return the members' client addresses as HOST:PORT, grouped by port kind.
+    """Return the members' client addresses as HOST:PORT, grouped by port type, such as Sentinel.
 
     Members that are down are included if they have connected since the reporting node started.
     """

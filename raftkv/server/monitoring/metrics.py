@@ -513,7 +513,10 @@ def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
 
 @lru_cache(_SERIES_COUNT_MAX)
 def _histogram_format(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
-    """Return a template for a histogram's text lines, with `%s` for each bucket, the sum and the count."""
+    """Return a Prometheus text template for a histogram, with `%s` for each bucket, the sum and the count.
+
+    `key` is the value of the only label, or a tuple with the values of all `labels`.
+    """
     values = key if isinstance(key, tuple) else (key,)
     series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound), shard) for bound in _BOUNDS]
     series += [_series(f"{name}_{part}", labels, values, shard) for part in ("sum", "count")]

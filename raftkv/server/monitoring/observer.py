@@ -14,7 +14,7 @@ from raftkv.server.core.stats import LatencyMonitor, Rates, SlowLog, Statistics
 
 
 class Observer:
-    """Owns a node's statistics, and records event loop lag and latency events in them."""
+    """Holds a node's statistics for INFO, SLOWLOG and LATENCY, and measures event loop lag."""
 
     def __init__(self, clock: Clock, loop: Loop, config: ServerConfig) -> None:
         self._clock = clock

@@ -206,7 +206,7 @@ def _faults_of(shard: ShardState, group: GroupStatus, latest: SharedVersion | No
 def _outgoing_migration(shard: ShardState, leader_view: ClusterView | None) -> list[str]:
     """Describe the outgoing slot migration of `shard` as a one-item list, or return [] if there is none.
 
-    `leader_view` is the shard leader's view, if available, which provides the migration's progress.
+    `leader_view` is the RAFT SHARDS reply of the shard's leader, if available, with the migration's progress.
     """
     if shard.outgoing is None:
         return []

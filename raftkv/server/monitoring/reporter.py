@@ -148,7 +148,7 @@ class Activity(msgspec.Struct):
 
 
 class SampleFile:
-    """Persists a node's chart samples across restarts, on a best-effort basis: I/O errors are ignored."""
+    """A file that keeps the web console's rate and latency history across restarts. Ignores I/O errors."""
 
     def __init__(self, path: Path, worker: Worker) -> None:
         self._path = path
@@ -156,14 +156,14 @@ class SampleFile:
         self._is_saving = False
 
     def load(self) -> list[Sample]:
-        """Read the saved samples with blocking I/O. Return [] if the file is missing or corrupt."""
+        """Read the saved rate and latency samples (blocking). Return [] if the file is missing or corrupt."""
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=list[Sample])
         except (OSError, ValueError, msgspec.DecodeError):
             return []
 
     def save(self, samples: list[Sample]) -> None:
-        """Write the samples on the worker thread. Do nothing if the previous write is still pending."""
+        """Save the rate and latency `samples` in the background, unless a save is already running."""
         if not self._is_saving:
             self._is_saving = True
             self._worker.submit(lambda: self._write(msgspec.json.encode(samples)), self._on_saved)

@@ -461,7 +461,7 @@ def entries_in(items: Iterator[bytes], base_id: bytes) -> Iterator[tuple[bytes, 
 
 
 def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
-    """Read a consumer group with its consumers and pending entries, and add it to `stream`.
+    """Read a consumer group with its consumers and pending entries into `stream`. `code` is the RDB type.
 
     Raises CommandError unless each pending entry has exactly one consumer, or was released by XNACK.
     """

@@ -293,8 +293,8 @@ class RdbDecoder(RdbBytes, ABC):
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
         """Check the next string against the memory limits, and return True if it may be decoded.
 
-        `expanded_bytes` is its size after decompression, or 0. If the string is too large, an implementation
-        either raises, or skips the string and returns False.
+        `expanded_bytes` is its size after decompression, or 0 if it is not compressed. If the string is too
+        large, an implementation either raises, or skips the string and returns False.
         """
 
     @abstractmethod
@@ -332,7 +332,7 @@ class RdbDecoder(RdbBytes, ABC):
         return self.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
 
     def expiring_fields(self, code: int) -> Iterator[tuple[bytes, bytes, int]]:
-        """Yield (name, value, expiry time in ms) for each hash field. A time of 0 means no TTL."""
+        """Read a hash of RDB type `code`, and yield (field, value, expiry time in ms or 0 for no TTL)."""
         earliest_ms = self.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
         if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
             for name, value, text in _grouped(self.items(RdbBytes.listpack), 3):
@@ -492,7 +492,7 @@ class PayloadWriter:
         self.string(packed)
 
     def _pads_back_length(self) -> bool:
-        """True if the length that ends a listpack item must be encoded for older servers. False for DUMP.
+        """True to pad the trailing length field of listpack items for older servers. False for DUMP.
 
         For a few item sizes, Redis before 8.8 and Valkey before 9.1 expect an extra leading zero byte.
         """

@@ -117,13 +117,13 @@ class CorruptFile(Exception):
 class RdbReader(RdbDecoder):
     """Reads an RDB file as a series of records, each with the commands that recreate one key.
 
-    Its methods raise CorruptFile, and so does iterating over a record's commands.
+    If the file is truncated or invalid, all methods and the records' command iterators raise CorruptFile.
     """
 
     def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
-        """Read the header of `file`. `name` is used in error messages. Raises CorruptFile.
+        """Read the header of `file`. Raises CorruptFile if it is not an RDB file.
 
-        A key that exceeds the target cluster's `limits` cannot be imported.
+        `name` is used in error messages. Keys that exceed the target cluster's `limits` cannot be imported.
         """
         super().__init__(b"")
         self._file = file
@@ -174,7 +174,7 @@ class RdbReader(RdbDecoder):
     def verify(self) -> Iterator[int]:
         """Check that the file is complete and intact, yielding the current offset as progress.
 
-        Sets `fingerprint`, which identifies the file's content. Raises CorruptFile.
+        Sets `fingerprint` to a checksum of the file's content. Raises CorruptFile if the check fails.
         """
         self._seek(0)
         crc = bytes(8)
@@ -195,7 +195,7 @@ class RdbReader(RdbDecoder):
             raise self._corruption("checksum mismatch; the file is corrupt")
 
     def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
-        """Yield the file's keys and function libraries. Raises CorruptFile.
+        """Yield the file's keys and function libraries. Raises CorruptFile on truncated or invalid data.
 
         To resume at a record, pass the `offset` and `db` of that record.
         """
@@ -267,7 +267,7 @@ class RdbReader(RdbDecoder):
         self._pos = self._file.seek(offset)
 
     def _copy(self, first: int) -> bytes:
-        """Return the bytes from `first` to the current position."""
+        """Reread and return the file's bytes from the offset `first` to the current position."""
         count = self._pos - first
         self._seek(first)
         return self.take(count)
@@ -408,12 +408,10 @@ class RdbReader(RdbDecoder):
     # -- streams ----------------------------------------------------------------------------
 
     def _stream(self, code: int, key: bytes) -> Iterator[Command]:
-        """Yield the commands that recreate a stream. A small one needs only RESTORE. For a large one:
+        """Yield the commands that recreate the stream `key`, whose RDB type is `code`.
 
-        1. RESTORE creates it with its groups and consumers, but without entries.
-        2. `_pending` adds the pending entries.
-        3. XADD adds the entries.
-        4. XSETID sets the counters.
+        A small stream needs only RESTORE. For a large stream, RESTORE creates only the groups and consumers.
+        Then XCLAIM adds the pending entries, XADD adds the entries, and XSETID sets the counters.
         """
         first = self._pos
         for _ in range(2 * self.length()):
@@ -553,7 +551,7 @@ class RdbReader(RdbDecoder):
     def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
         """Read a group's consumers, and yield (consumer name, entry id) for each pending entry.
 
-        The name is None for an entry released by XNACK.
+        `code` is the stream's RDB type. The name is None for an entry released by XNACK.
         """
         for _ in range(self.length()):
             consumer = self.string()
@@ -588,7 +586,7 @@ def _size_without_mark(file: BinaryIO) -> int:
 
 
 class _NoRows:
-    """An empty `RowReader`, for a dry run of RESTORE without a database."""
+    """A stand-in for an empty RocksDB database, used for dry runs of RESTORE."""
 
     def get(self, _row_key: bytes) -> None:
         return None

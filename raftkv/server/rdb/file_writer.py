@@ -124,7 +124,7 @@ def write_rdb(
 
 @contextmanager
 def _opened(path: Path) -> Iterator[Keyspace]:
-    """Open the RocksDB state at `path` read-only, and yield its keyspace. Raises StorageFailure."""
+    """Open RocksDB at `path` read-only, and yield its keyspace. Raises StorageFailure if unreadable."""
     with open_read_only(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
         yield Keyspace(
             WriteBatch(_ClosedRows(rows)),
@@ -137,7 +137,7 @@ def _opened(path: Path) -> Iterator[Keyspace]:
 
 
 class _ClosedRows:
-    """A `RowReader` for a read-only RocksDB database, such as a checkpoint."""
+    """Provides key lookups and range scans on a read-only RocksDB database, such as a checkpoint."""
 
     def __init__(self, database: Rdict) -> None:
         self._database = database
@@ -174,7 +174,7 @@ class _ShardWriter(PayloadWriter):
     def write_databases(
         self, slots: SlotRanges | None, pattern: re.Pattern[bytes] | None, *, has_sizes: bool
     ) -> None:
-        """Write each database's keys that are in `slots` and match `pattern`.
+        """Write the keys in `slots` (None: the shard's own slots) that match `pattern`, for each database.
 
         `has_sizes` adds the hints that let a server preallocate a database. Only the first shard sets it.
         """

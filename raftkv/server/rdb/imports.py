@@ -70,7 +70,7 @@ class ImportState(Struct, array_like=True):
 
 
 def import_state(keyspace: Keyspace) -> ImportState | None:
-    """Return the import that is in progress, or None."""
+    """Return the stored progress of the current `raftkv import`, or None if no import is in progress."""
     found = keyspace.rows.get(IMPORT_ROW)
     return None if found is None else msgpack.decode(found, type=ImportState)
 

@@ -154,7 +154,10 @@ def _read_typed_array(reader: PayloadReader, cbor: RdbBytes, tag: int) -> list[V
 
 
 def _shortest(number: float, precision: str) -> float:
-    """Return the shortest decimal that rounds to the low-precision float `number`, as RedisJSON prints it."""
+    """Return the shortest decimal that rounds to the low-precision float `number`, as RedisJSON prints it.
+
+    `precision` is the float format: "e" (16 bits), "f" (32 bits) or "bfloat16".
+    """
     if not isfinite(number) or (precision != "f" and number.is_integer()):
         return number
     for digits in range(6 if precision == "f" else 1, 10):  # trailing zeros are dropped anyway

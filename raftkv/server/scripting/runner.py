@@ -60,7 +60,7 @@ class _NeedsEntry(Exception):
 class TimedOutScripts:
     """The scripts that have exceeded a time limit since the write queue was last empty.
 
-    Queued calls to them are rejected, or a pipeline of infinite loops could block all writes for hours.
+    Queued calls to them are rejected so that a pipeline of infinite loops cannot block all writes for hours.
     """
 
     def __init__(self) -> None:
@@ -141,7 +141,8 @@ class ScriptRunner:
     ) -> Reply:
         """Run the script command `args`, such as EVAL, and return its reply. Aborted scripts are rolled back.
 
-        Failures become error replies. Raises _NeedsEntry if a read-only runner would have to store a script.
+        Failures become error replies. `is_out_of_memory` applies Redis's OOM rules to the script's writes.
+        Raises _NeedsEntry if the command runs as a read but has to store a new script.
         """
         self.context = context
         self._is_observed = context.read_keys is not None or self._monitored.listener is not None
@@ -261,7 +262,7 @@ class ScriptRunner:
         """Call `run`, the body of the custom Python command `name`, and return its reply.
 
         Raises ScriptAborted, which rolls back the writes, if the command times out or its reply is an error.
-        Raises CommandError if it is temporarily blocked because earlier scripts timed out.
+        Raises CommandError if the call is rejected because of recent script timeouts.
         """
         self._begin(name, is_readonly)
         self._has_keys = True  # unknown here, so assume that it does

@@ -3,7 +3,7 @@
     07 | "f" | name in lower case   ->  LuaFunction
     07 | "l" | name                 ->  Library
 
-Invariant: the table consists of `Library.rows` of each library. FCALL usually reads only the function's row.
+Invariant: a function has an "f" row exactly if a stored library lists it. FCALL usually reads only that row.
 """
 
 from __future__ import annotations

@@ -87,7 +87,7 @@ def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) 
 
 
 def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
-    """Find a place for a new script in the ring of evictable scripts, and return that cell's row key.
+    """Return the row key of a free cell in the circular list of evictable scripts, evicting one if needed.
 
     This is the CLOCK algorithm: recently used scripts get a second chance, and the first unused one is
     evicted unless a free cell comes first. `info` is updated, but not stored.

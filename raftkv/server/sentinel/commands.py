@@ -226,7 +226,7 @@ def on_sentinels(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_ckquorum(session: Session, args: list[bytes]) -> Reply:
-    """Check whether the voters that this node is connected to could elect a leader."""
+    """Handle SENTINEL CKQUORUM: reply OK if this node can reach a quorum of voters, else NOQUORUM."""
     _check_name(session, args[2])
     status = session.node.status()
     count = sum(member.is_voter and member.is_reachable for member in status.members)

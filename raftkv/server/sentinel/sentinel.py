@@ -91,7 +91,7 @@ class Sentinel:
     def master(self) -> NamedMaster | None:
         """The master address to give to Sentinel clients, or None if no leader is reachable.
 
-        This is the leader's standalone port, or this node's if the leader has no such port.
+        This is the leader's port for non-cluster clients, or this node's if the leader has no such port.
         """
         # Any standalone port would work. But if each node reported itself, a follower failure would trigger
         # no event, and clients that rely on events, such as Jedis, would keep using the failed node.
@@ -108,7 +108,7 @@ class Sentinel:
         return NamedMaster(leader_id, leader.host, port) if port else self._local
 
     def replicas(self) -> list[NamedReplica]:
-        """Return the replicas to list for Sentinel clients: the followers that have a standalone port.
+        """Return the replicas to report to Sentinel clients: followers with a port for non-cluster clients.
 
         The list is empty unless `report_replicas` is set. While there is no master, all are marked as down.
         """

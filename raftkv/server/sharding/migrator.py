@@ -123,7 +123,7 @@ class SlotMigrator:
         self._is_waiting = False
 
     def advance(self) -> None:
-        """Send the next chunk of the outgoing slot migration, if this node is the leader and one is due."""
+        """On the leader, send the next batch of rows of the outgoing slot migration, if a batch is due."""
         group = self._group
         table = self._map.own_table
         may_send = group.is_serving and group.applier.is_state_readable

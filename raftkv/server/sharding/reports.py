@@ -53,7 +53,7 @@ _LOGGED_FAILURES: Final = 12
 
 @dataclass(slots=True)
 class _Subscription:
-    """The state of this node's long poll for another shard's reports."""
+    """The state of this node's long poll for changes to another shard's members and slot ownership."""
 
     #: The node that sent the last report, and that report's version. Both are None after a failure.
     address: Address | None = None
@@ -119,7 +119,7 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).address
 
     def is_clone(self, sender: Sender) -> bool:
-        """True if the `sender` of a request seems to run on a copy of another, still running shard's data.
+        """True if the node `sender` appears to have been started from a copy of another live shard's data.
 
         Such a sender has that shard's Raft group id, but is not at the address of any known member. False
         positives are temporary: they occur just after a shard adds a member or changes all its addresses.
@@ -226,7 +226,10 @@ class ReportExchange:
         return group.core.current_term, group.leader_id, table.revision, self._shard.shared_version
 
     def _choose(self, number: int, failures_count: int) -> Address | None:
-        """Return the next node of shard `number` to poll. Followers come first, to offload the leader."""
+        """Return the peer address to poll in shard `number`, or None if no address is known.
+
+        Each failed poll (`failures_count`) selects the next node. Followers go first, to offload the leader.
+        """
         addresses: list[Address] = []
         if (report := self._map.report_for(number)) is not None:
             replicas = report.replicas

@@ -154,9 +154,9 @@ class SettingsSync:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
 
     def _outcome_of(self, reply: Reply) -> ChangeOutcome:
-        """In shard 1, build the outcome of a user or settings change that just returned `reply`.
+        """In shard 1, wrap the `reply` to a command that changed users or settings in a `ChangeOutcome`.
 
-        On success, the outcome includes the new version and the shards that must copy it.
+        On success, it includes the new version of the users and settings, and the shards that must copy them.
         """
         if isinstance(reply, Error):
             return ChangeOutcome.of_error(reply)

@@ -120,7 +120,7 @@ class Shards:
         *,
         subscribers: Subscribers,
     ) -> None:
-        """Create the components. Raises DataDirRefused if the data does not match the `shard` setting."""
+        """Set up sharding. Raises DataDirRefused if the stored data does not match the `shard` setting."""
         settings = node.settings
         self._node = node
         self.engine = engine
@@ -230,7 +230,7 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
-        """True if this shard was restored, replaced or found stale, and is down until it is repaired."""
+        """True if this shard is down until `raftkv shard repair` runs, for example after a restore."""
         return bool(self.repair_reason)
 
     @property
@@ -265,11 +265,10 @@ class Shards:
         return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
-        """On the leader, submit the next write that prepares pre-sharding data for slot migration.
+        """On the leader, submit the next write that moves misplaced collection elements to the right slot.
 
-        A renamed collection may still have its elements stored under the hash slot of its old name. The
-        writes move these elements to the key's slot. At most one is submitted per tick, to leave time for
-        clients.
+        A collection that was renamed before the cluster was sharded may still have its elements under the
+        hash slot of its old name. At most one write is submitted per tick, to leave time for clients.
         """
 
         def on_reply(_reply: Reply) -> None:
@@ -483,7 +482,7 @@ class Shards:
         return "" if listed.cluster_id == self.listed_as(number).cluster_id else _NUMBER_IS_TAKEN
 
     def other_reports(self) -> dict[int, ShardReport]:
-        """Return the latest report of each other shard, by number.
+        """Return the latest status report (members, leader and slots) of each other shard, by shard number.
 
         Members that have failed to respond to this node since that report are marked as unreachable.
         """

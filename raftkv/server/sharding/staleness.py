@@ -58,7 +58,7 @@ class StalenessDetector:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Ask the leader to check the next queued slot table that suggests that this shard is stale.
+        """Send the next queued conflicting slot table to the leader, which stops this shard if it is stale.
 
         The queue holds tables from other shards that conflict with this node's table. Only one check runs at
         a time, and tables that no longer conflict are skipped.

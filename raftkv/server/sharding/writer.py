@@ -21,7 +21,7 @@ _UNKNOWN: Final = unknown_outcome("the change was proposed, but timed out; its o
 
 @dataclass(slots=True)
 class _Sink:
-    """Receives the outcome of one internal write, and passes it to `on_reply`. Implements `WriteSink`."""
+    """Passes the reply or error for a write that the node itself submitted to the `on_reply` callback."""
 
     session: Session
     on_reply: Callable[[Reply], None]

@@ -44,12 +44,12 @@ def _index(degrees: float, limit: float, depth: int) -> int:
 
 
 def _edge(index: int, limit: float, depth: int) -> float:
-    """Return the coordinate in degrees at which the geohash grid's column or row `index` begins."""
+    """Return the coordinate where grid cell `index` starts, with 2**depth cells spanning ±limit degrees."""
     return index / (1 << depth) * (2 * limit) - limit
 
 
 def _middle(index: int, limit: float) -> float:
-    """Return the coordinate in degrees of the middle of the column or row `index` of the finest grid."""
+    """Return the center coordinate of cell `index` on the finest geohash grid, spanning ±limit degrees."""
     width = 2 * limit / (1 << _DEPTH_MAX)
     return min(limit, ((index * width - limit) + ((index + 1) * width - limit)) / 2)  # rounds as Redis does
 
@@ -79,7 +79,7 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 
 @dataclass(slots=True)
 class Bounds:
-    """A bounding box on the finest geohash grid. Testing a score against it is much faster than decoding it.
+    """A bounding box on the finest geohash grid, for filtering GEO scores quickly without decoding them.
 
     The fields are the outermost grid columns and rows. Their bits are at the interleaved positions that they
     have in a geohash, so they can be compared directly with a masked score.
@@ -176,7 +176,7 @@ class _Axis:
         return first, _index(self.center + reach, self.limit, _DEPTH_MAX)
 
     def exceeds_neighbors(self, depth: int) -> bool:
-        """True if the search area reaches beyond the geohash cell of its center and the two adjacent cells.
+        """True if the search area extends beyond three geohash cells: the center cell and its neighbors.
 
         The grid has 2**depth cells along this axis.
         """

@@ -41,7 +41,7 @@ def _is_plain(row: bytes, strings_count: int) -> bool:
 
 
 def find_element(row: bytes, count: int, name: bytes, is_hash: bool) -> Any:
-    """Return the value of the field or member `name` in the encoded page `row`, or None if it is missing.
+    """Return the value of the field or member `name` in the encoded B+ tree page `row`, or None if missing.
 
     `count` is the page's element count. With `is_hash`, the page belongs to a Redis hash, and must have no
     field expiries or references to large values.
@@ -58,10 +58,10 @@ def find_element(row: bytes, count: int, name: bytes, is_hash: bool) -> Any:
 
 
 def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:
-    """Set or remove one field or member in the encoded page `row`, which has `count` elements.
+    """Set or remove one field or member in the encoded B+ tree page `row`, which has `count` elements.
 
-    `element` is (name, value, is_hash), where the value None removes the name. Return the new page, its
-    element count, and the old value or None.
+    `element` is (name, value, whether the page belongs to a hash). A value of None removes the element.
+    Return (new page, new element count, old value or None).
     """
     name, value, is_hash = element
     left, packed, right = row.partition(wanted := pack(name))
@@ -85,7 +85,7 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
 
 
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
-    """Remove the member `name` from an encoded page of a sorted set. The member must be in the page.
+    """Remove the member `name` from `row`, an encoded B+ tree page of a sorted set. The member must exist.
 
     Return (new page, new element count, unused). The third item exists only because `Tree.patch` expects it.
     """
@@ -97,7 +97,7 @@ def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]
 
 
 def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes]:
-    """Remove the member at `position` from the encoded page `row` of a set.
+    """Remove the member at `position` from `row`, an encoded B+ tree page with `count` set members.
 
     Return the new page, its element count, and the member.
     """
@@ -113,7 +113,7 @@ def pop_member(row: bytes, count: int, position: int) -> tuple[bytes, int, bytes
 
 
 def toggle_entry(row: bytes, count: int, entry: bytes) -> tuple[bytes, int, None]:
-    """Remove `entry` from an encoded page of a sorted set's score index, or add it if it is missing.
+    """Remove `entry` from `row`, an encoded B+ tree page of a sorted set's score index; add it if missing.
 
     Return (new page, new element count, None). The third item exists only because `Tree.patch` expects it.
     """

@@ -1,7 +1,7 @@
 """The stream data type for command handlers: entries, consumer groups and pending entries lists.
 
-A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
-to six trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
+A stream is always stored like a large collection: its key holds a header (`Head`) with the roots of four to
+six B+ trees and the `StreamCounters`. Each tree element is a key followed by a MessagePack array.
 
     tree      key                        array
     -------   ------------------------   -----------------
@@ -175,17 +175,14 @@ class Stream(List):
         return self._open(5)
 
     def new_bytes(self) -> int:
-        """Return the encoded size in bytes of the whole stream, including its consumer groups.
-
-        The result is accurate only for a stream that the running command has created.
-        """
+        """Return the stored size in bytes of a stream that RESTORE has just built, including its groups."""
         trees = [each.tree for each in self._maps.values()]
         for tree in trees:
             tree.flush()
         return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
 
     def flush(self) -> None:
-        """Move the entries that `append` has buffered into their pages."""
+        """Write the entries buffered by `append` to the stream's B+ tree."""
         if self._pushed:
             self.push_all(self._pushed)
             self._pushed = []
@@ -207,7 +204,7 @@ class Stream(List):
         """Append the encoded `entries`.
 
         Their ids must be ascending, and greater than the stream's last id. They are buffered so that
-        consecutive XADDs encode the last page once. Call `flush` before reading or removing entries.
+        consecutive XADDs update the B+ tree only once. Call `flush` before reading or removing entries.
         """
         self._pushed += entries
         self.counters.last_id = entries[-1][:ID_BYTES]
@@ -392,7 +389,7 @@ class Stream(List):
             self.owned.put(delivery.consumer_tag + entry_id)
 
     def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
-        """Mark an entry as pending without an owner so that any consumer can claim it immediately."""
+        """Mark an entry as pending, unowned and immediately claimable, with a delivery count of `count`."""
         self.deliver(group, entry_id, Delivery(b"", group.unassigned.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
@@ -404,7 +401,7 @@ class Stream(List):
     def _remove_pending(self, group: ConsumerGroup, entry_id: bytes) -> Delivery | None:
         """Remove a pending entry from `group`, and return its delivery state. None if it is not pending.
 
-        The caller must remove the entry from its consumer's list, `owned`.
+        The caller must also remove the entry from the per-consumer index, `self.owned`.
         """
         if (found := self.pending.remove(group.tag + entry_id)) is None:
             return None
@@ -424,7 +421,7 @@ class Stream(List):
                 self.by_time.put(group.tag + delivery.time_key(entry_id))
 
     def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
-        """Find the pending entries of `group` that were delivered by `time_ms`, or released by XNACK.
+        """Find the pending entries of `group` delivered at or before `time_ms`, or released by XNACK.
 
         Return their positions in `by_time`, the delivery time index.
         """
@@ -441,7 +438,7 @@ class Stream(List):
         return max(0, shifted_ms + RELEASED)
 
     def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
-        """Return up to `count` ids of pending entries that were delivered by `time_ms`, oldest first.
+        """Return up to `count` ids of pending entries delivered at or before `time_ms`, oldest first.
 
         Entries that XNACK has released are included. Entries that were deleted from the stream are skipped,
         and removed from the delivery time index to speed up later calls. They stay pending, as in Redis.
@@ -474,7 +471,7 @@ class Stream(List):
         return any(entry_id > each.last_id or each.tag + entry_id in self.pending for each in self.groups())
 
     def remove_unreferenced(self, count: int, *, end_id: bytes | None) -> None:
-        """Remove up to `count` of the oldest entries before `end_id` that all groups have acknowledged."""
+        """Remove up to `count` of the oldest entries acknowledged by all groups, below `end_id` if given."""
         groups = list(self.groups())
         end = self.entries.rank_of(min(group.last_id for group in groups) + AFTER)
         if end_id is not None:

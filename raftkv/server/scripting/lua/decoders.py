@@ -30,7 +30,7 @@ _skip_msgpack: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
 def decode_json(text: bytes, null: object) -> Any:
     """Decode a JSON array or object for `cjson.decode`, as a list or dict that can become a Lua table.
 
-    `null` stands in for JSON's null. Return None if the slower decoder in Lua has to handle the text.
+    `null` replaces JSON's null. Return None for large, invalid or unusual input, which cjson.lua decodes.
     """
     if len(text) > JSON_BYTES_MAX or _NEGATIVE_ZERO.search(text):
         return None
@@ -43,7 +43,7 @@ def decode_json(text: bytes, null: object) -> Any:
 def decode_msgpack(data: bytes) -> Any:
     """Decode one MessagePack array or map for `cmsgpack`, as a list or dict that can become a Lua table.
 
-    Return None if the slower decoder in Lua has to handle the data.
+    Return None for large, invalid or unusual input, which falls back to the slower decoder written in Lua.
     """
     if len(data) > MSGPACK_BYTES_MAX:
         return None

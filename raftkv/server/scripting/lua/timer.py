@@ -1,7 +1,7 @@
 """Enforces the time limits for Lua scripts and Python commands.
 
-This module must stay interpreted. Long loops in compiled code call `ScriptTimer.check`, and other threads and
-signal handlers run only while the interpreter does.
+This module must not be compiled to C. Long loops in compiled modules call `ScriptTimer.check`, and rely on
+this return to the Python interpreter to let other threads and signal handlers run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class ScriptTimedOut(ScriptAborted):
 
 
 class ScriptLimits(Protocol):
-    """The settings that limit a script; see `ServerConfig`."""
+    """The subset of the server settings that limits a script's run time, memory and string sizes."""
 
     @property
     def bulk_bytes_max(self) -> int: ...
@@ -74,9 +74,9 @@ class ScriptTimer:
         self._check_deadline = None
 
     def check(self) -> None:
-        """Raise ScriptTimedOut if the running script has exceeded `work_ms_max` or `script_ms_max`.
+        """Raise ScriptTimedOut if the running script has exceeded its elapsed time or CPU time limit.
 
-        `script_ms_max` counts CPU time so that a short script does not fail on an overloaded machine.
+        The `script_ms_max` setting counts CPU time so that short scripts don't fail on an overloaded machine.
         """
         if monotonic_ns() < self._next_check_ns or not self._is_running:
             return

@@ -59,7 +59,7 @@ class Chunk(Struct, array_like=True, tag=True):
 
 
 class _Flushed(Exception):
-    """A log entry such as FLUSHALL deleted a range of rows, so the slot migration must restart its copy."""
+    """Raised if a log entry such as FLUSHALL deleted all rows of a slot migration, which must restart."""
 
 
 def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
@@ -72,7 +72,7 @@ def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
 
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
-    """Convert `short_key`, a row key as sent in a slot migration, to a RocksDB key in `physical_db`."""
+    """Return the RocksDB key for `short_key`, which a slot migration sent without its database number."""
     return (
         bytes((layout.LARGE_VALUES if short_key[0] == _SENT_LARGE else short_key[0], physical_db))
         + short_key[1:]
@@ -90,11 +90,12 @@ def make_chunk(
     read_log: ReadLog,
     log_bytes_max: int = LOG_BYTES,
 ) -> Chunk | None:
-    """Return the next chunk of the migration `outgoing`, for a target whose copy is at `start`.
+    """Return the next batch of rows for the slot migration `outgoing`.
 
-    The chunk contains rows that changed after they were copied, followed by rows not yet copied. About
-    `log_bytes_max` bytes of the log are searched for changes. If the changes are no longer available, the
-    chunk tells the target to start over. Return None if this node has not applied the log up to `start`.
+    `start` is the target shard's progress, or None if it has received nothing. The batch has the rows that
+    changed after they were sent, found in about `log_bytes_max` bytes of the Raft log, followed by unsent
+    rows. If the changes are no longer available, it tells the target to start over. Return None if this node
+    has not applied the log up to `start`.
     """
     move = outgoing.move
     position = start or CopyPosition(b"", stored.index)

@@ -128,7 +128,7 @@ def _placeholder_report(shard: ListedShard) -> ShardReport:
 
 
 class SlotMap:
-    """One node's view of all shards."""
+    """A node's routing table: the latest known members, leader and slots of every shard."""
 
     def __init__(self) -> None:
         #: The table in this node's stored state.
@@ -181,7 +181,7 @@ class SlotMap:
                 del self._reports[shard.number]
 
     def add(self, reports: list[ShardReport]) -> None:
-        """Update the map with `reports` of other shards.
+        """Update the known members and slots of other shards from their status `reports`.
 
         A report is ignored if a newer one is known, or if its Raft group does not match the shard list.
         """

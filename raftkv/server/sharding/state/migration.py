@@ -77,10 +77,10 @@ class Create(Struct, array_like=True, tag=True):
 
 
 class Relocate(Struct, array_like=True, tag=True):
-    """An internal write that incrementally prepares pre-sharding data for slot migration.
+    """An internal write that moves one batch of misplaced collection elements to their key's hash slot.
 
-    A renamed collection may still have its elements stored under the hash slot of its old name. Shard 1
-    repeats this write until all such elements are in the slots of their keys.
+    A collection that was renamed before the cluster was sharded may still have its elements under the slot of
+    its old name. Shard 1 repeats this write until none are left, and only then migrates slots.
     """
 
 
@@ -129,7 +129,7 @@ class StopIfStale(Struct, array_like=True, tag=True):
 
 
 class Start(Struct, array_like=True, tag=True):
-    """On the source shard: starts migrating `slots` to the shard `target`."""
+    """An internal write on the source shard that starts migrating `slots` to the shard `target`."""
 
     slots: SlotRanges
     target: int
@@ -137,7 +137,7 @@ class Start(Struct, array_like=True, tag=True):
 
 
 class Release(Struct, array_like=True, tag=True):
-    """On the source shard: irrevocably stops serving the migrating slots, so the target can take over."""
+    """An internal write with which the source shard irrevocably stops serving the slots it is migrating."""
 
     move: Move
 
@@ -148,7 +148,7 @@ class Cancel(Struct, array_like=True, tag=True):
 
 
 class Finish(Struct, array_like=True, tag=True):
-    """On the source shard: ends a slot migration after the target has confirmed that it owns the slots."""
+    """An internal write that ends a slot migration on the source shard, once the target owns the slots."""
 
     move: Move
     #: The step's log entry must have a later cluster time than this; see `finish`.
@@ -156,15 +156,15 @@ class Finish(Struct, array_like=True, tag=True):
 
 
 class Drop(Struct, array_like=True, tag=True):
-    """On the target shard: discards the partial copy of an incoming slot migration."""
+    """An internal write with which the target of a slot migration discards the data received so far."""
 
     move: Move
 
 
 class Relayed(Struct, array_like=True, tag=True):
-    """A slot migration step, tagged with the number and cluster id of the shard whose message triggered it.
+    """A slot migration write triggered by another shard's message, with that shard's number and cluster id.
 
-    The step is rejected if `raftkv shard repair` has since replaced the sender's Raft group.
+    The write is rejected if `raftkv shard repair` has since replaced the sender's Raft group.
     """
 
     sender: int
@@ -209,9 +209,9 @@ decode_receipt: Final = msgpack.Decoder(Receipt).decode
 
 
 def command_of(step: Step) -> list[bytes]:
-    """Encode `step` as an internal write command.
+    """Encode `step`, a change to the shard's slot table or migration state, as an internal write command.
 
-    The command's reply is an error, OK, the new epoch for `Start`, or an encoded `Receipt` for a `Chunk`.
+    It replies with an error or OK, except that `Start` returns the new epoch, and `Chunk` the copy progress.
     """
     return [STEP_COMMAND.name, msgpack.encode(step)]
 
@@ -344,7 +344,7 @@ def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) ->
 
 
 def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
-    """On the source shard, start a slot migration. Return the slots' new epoch, or an error.
+    """On the source shard, start a slot migration. Return the new ownership version (epoch), or an error.
 
     If the same migration is already in progress, just return its epoch.
     """
@@ -421,8 +421,8 @@ def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
     """On the target shard of a slot migration, store the rows in `chunk`. Return the copy's progress.
 
     A chunk is ignored unless it starts where the previous one ended. After the last chunk, the shard starts
-    serving the slots. That chunk is accepted only once this shard's time has passed the source's, so that
-    expired keys cannot reappear.
+    serving the slots. The last chunk is accepted only once this shard's clock has passed the chunk's
+    timestamp, so that keys that expired on the source cannot reappear.
     """
     move = chunk.move
     if is_done(table, move):
@@ -482,9 +482,10 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> None:
-    """Take this shard out of service if another shard's slot table, in `step`, proves it stale or replaced.
+    """Take this shard out of service if it was rolled back, or if another Raft group has taken its place.
 
-    The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had migrated.
+    The evidence is another shard's slot table, in `step`. This shard keeps all its data. Blocked clients and
+    subscribers are treated as if their slots had migrated.
     """
     if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
         stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
@@ -494,7 +495,7 @@ def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> No
 def flush_shard(keyspace: Keyspace) -> None:
     """Delete all keys in the selected database, and drop the partial copy of an incoming slot migration.
 
-    Raises CommandError if the shard has no slot table, or is in the final phase of an outgoing migration.
+    Raises CommandError if the shard has no slot table, or has stopped serving slots that it is still sending.
     """
     table = read_table(keyspace)
     if table is None:  # these keys predate the `shard` setting

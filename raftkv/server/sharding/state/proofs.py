@@ -28,9 +28,9 @@ NEW_MS: Final = 24 * 3_600_000
 
 
 def table_for_peers(table: SlotTable) -> SlotTable:
-    """Return a compact copy of the slot `table` to send to other shards, for their own staleness checks.
+    """Return a compact copy of the slot `table`, from which other shards can detect that they are stale.
 
-    The copy omits node addresses, past migrations, and the slot owners recorded at the last shard removal.
+    The copy omits node addresses, finished migrations, and the shard list's own copy of the slot owners.
     """
     shards = tuple(replace(shard, nodes=()) for shard in table.shard_list.shards)
     return replace(table, shard_list=replace(table.shard_list, shards=shards, claims=()), ended=())
@@ -39,11 +39,11 @@ def table_for_peers(table: SlotTable) -> SlotTable:
 def find_proof(
     own: SlotTable, owned: SlotRanges, peer: SlotTable, *, is_first_down: bool, now_ms: int
 ) -> Proof | None:
-    """Compare this shard's slot table `own` with another shard's table `peer` to decide if it must stop.
+    """Decide whether this shard must stop, by comparing its slot table `own` with another shard's, `peer`.
 
     Return the reason if this shard was rolled back, was replaced, or is a second shard 1. Otherwise return
-    None. `owned` are the slots that this shard serves. `is_first_down` is True if the peer contacted this
-    node as shard 1 while the shard 1 in its own list is unresponsive.
+    None. `owned` are the slots that this shard serves. `is_first_down` is True if the peer was trying to
+    reach shard 1, and gets no response from the Raft group that it has registered under that number.
     """
     # The ids that each list has for the other shard's number.
     id_there = peer.shard_list.id_of(own.shard)
@@ -84,10 +84,10 @@ def find_proof(
 
 
 def _first_stale_slot(own: SlotTable, owned: SlotRanges, peer: SlotTable) -> int | None:
-    """Return a slot that proves this shard's slot table `own` stale, or None if there is none.
+    """Return a slot for which this shard's slot table `own` is provably out of date, or None.
 
-    `peer` is another shard's slot table. It may show that one of the `owned` slots, which this shard
-    serves, has migrated away, or that this shard received a slot and has no record of it.
+    The evidence is `peer`, another shard's slot table. Either a slot that this shard still serves (`owned`)
+    has migrated away, or a slot has migrated to this shard and `own` does not show it.
     """
     served = mask_of(owned)
     for ours, theirs in _overlapping(own.claims, peer.claims):

@@ -35,7 +35,7 @@ class Purge:
     def find_work(self, keyspace: Keyspace) -> bool:
         """True if any rows remain to be deleted in slots that the shard is not serving, sending or receiving.
 
-        Also advances the purge to the next key range that has such rows.
+        Also skips empty key ranges so that the next call to `run` starts at such rows.
         """
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership

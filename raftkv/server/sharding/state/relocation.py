@@ -85,9 +85,9 @@ def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
 
 
 def note_renamed(keyspace: Keyspace, key: bytes) -> None:
-    """Queue the just-renamed `key` for relocation if its elements are stored under another hash slot.
+    """Queue the just-renamed collection `key` to have its elements moved to its hash slot, if necessary.
 
-    The background scan for such keys could otherwise miss it, because it may already be past the new name.
+    The background scan for misplaced elements may already have passed the new name, and would miss this key.
     """
     if keyspace.ownership is not None and keyspace.db == 0:
         record = keyspace.record_of(key)
@@ -96,9 +96,9 @@ def note_renamed(keyspace: Keyspace, key: bytes) -> None:
 
 
 def relocate(keyspace: Keyspace) -> None:
-    """Do one batch of the work of moving renamed collections' elements to the hash slots of their new names.
+    """Move the next batch of renamed collections' elements to the hash slots of their new key names.
 
-    Do nothing if that work is complete. Database 0 must be selected.
+    Do nothing if all elements have been moved. Database 0 must be selected.
     """
     if (state := read_relocation(keyspace)) is None:
         return
@@ -128,9 +128,9 @@ class _Step:
         self.available_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
-        """Find the next key from `cursor` whose elements are under the wrong hash slot, and start their move.
+        """Find the next key from `cursor` whose elements are in the wrong hash slot, and start moving them.
 
-        The scan stops early if this step's byte budget runs out, and saves its position for the next step.
+        The scan stops early at the byte limit for one write, and saves its position so that it can resume.
         """
         state = self._state
         first, end = layout.db_range(layout.KEYS, self._physical_db)
@@ -174,7 +174,7 @@ class _Step:
         keyspace.set_mirror(None)
 
     def _copy_pages(self, old_prefix: bytes, new_prefix: bytes) -> bool:
-        """Copy the next batch of a collection's pages from `old_prefix` to `new_prefix`.
+        """Copy the next batch of a collection's B+ tree pages from one RocksDB key prefix to another.
 
         Return True if all pages are copied.
         """
@@ -189,7 +189,7 @@ class _Step:
         return True
 
     def _delete_pages(self, prefix: bytes) -> bool:
-        """Delete the next batch of pages under `prefix`. Return True if none are left."""
+        """Delete the next batch of B+ tree pages under the RocksDB key `prefix`. True if none are left."""
         state = self._state
         for row_key, row in self._rows_of(prefix, state.deleted_number, _NUMBER_MAX):
             state.deleted_number = int.from_bytes(row_key[-8:], signed=True)
@@ -200,7 +200,7 @@ class _Step:
         return True
 
     def _rows_of(self, prefix: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (row key, value) for a collection's pages numbered [first, end), in ascending order.
+        """Yield (RocksDB key, value) for a collection's B+ tree pages numbered [first, end), in order.
 
         `prefix` identifies the collection. `first` may be negative, because large values are stored under
         negative page numbers. `end` must be positive.
@@ -215,6 +215,6 @@ class _Step:
 
 
 def _head_with(prefix: bytes, record: Record) -> Head | None:
-    """Return the header of the collection in `record`, or None unless its pages use the row key `prefix`."""
+    """Return the header of the collection in `record` if its RocksDB key prefix is `prefix`, else None."""
     head = head_of(record.kind, record.value)
     return head if head is not None and head.prefix == prefix else None

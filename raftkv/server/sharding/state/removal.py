@@ -61,9 +61,9 @@ def claims_without(number: int, first: SlotTable, reported: list[SlotTable]) -> 
 
 
 def without(shard_list: ShardList, number: int, claims: tuple[Claim, ...]) -> ShardList:
-    """Return `shard_list` with the leaving shard `number` removed, and the slot owners `claims` recorded.
+    """Return `shard_list` without shard `number`, or unchanged if that shard is not marked for removal.
 
-    The list is unchanged unless the shard is marked as leaving.
+    `claims` gives the current owner of every slot, and is saved in the new list.
     """
     if number not in shard_list.leaving:
         return shard_list

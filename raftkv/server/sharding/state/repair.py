@@ -88,7 +88,7 @@ class Fence(Struct, tag=True):
 
 
 class Settle(Struct, tag=True):
-    """The last repair step: sets all slot owners on a restored shard, and returns it to service."""
+    """The last step of `raftkv shard repair`: a restored shard stores all slot owners and resumes service."""
 
     #: The ids of the Raft groups that take part in the repair, by shard number.
     cluster_ids: dict[int, bytes]
@@ -114,8 +114,8 @@ RepairStep = SurveyRequest | SharedCopyRequest | Fence | Settle
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
     """Return `surveys`, the states reported by the shards, sorted by number and with replacements marked.
 
-    A replacement is a new Raft group started in place of a lost shard: it lists no shards, and no shard
-    lists it. It is marked as `is_restored` so that the repair treats it like a shard restored from a backup.
+    A replacement is a new Raft group started in place of a lost shard: its shard list is empty, and it is in
+    no other shard's list. It is marked so that `raftkv shard repair` treats it as restored from a backup.
     """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
     return [
@@ -151,8 +151,8 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
     """Determine which shards the cluster has, from each shard's copy of the shard list.
 
     `surveys` has the state of each shard, sorted by number. Normally shard 1's copy is returned. If shard 1
-    itself needs repair, all copies are merged. Where they disagree, an intact shard's copy wins over a
-    restored shard's, and then the newer copy wins.
+    itself needs repair, all copies are merged. Where they disagree, shards that need no repair take
+    precedence, and then the newer copy wins.
     """
     running = [each.table for each in surveys if not each.is_restored]
     if running and running[0].shard == FIRST_SHARD:
@@ -171,9 +171,9 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Build the cluster's new shard list for a repair. `surveys` has the state that each shard reported.
+    """Build the new shard list for `raftkv shard repair` from `surveys`, the state reported by each shard.
 
-    The list names the Raft groups that reported, and has a higher revision than any list they have stored.
+    The list has one entry per survey, and a higher revision than any list that these shards have stored.
 
     Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
     """
@@ -265,11 +265,11 @@ def _open_moves(
 ) -> tuple[list[Claim], dict[tuple[int, int], int]]:
     """Determine which unfinished slot migrations had already delivered their slots to a restored target.
 
-    `running` are the slot tables of the intact shards, whose outgoing migrations are checked. `restored` are
-    the numbers of the restored shards, and `all_claims` are all known slot ownership records.
+    `running` are the slot tables of the shards that need no repair. `restored` are the numbers of the shards
+    restored from backups, and `all_claims` are all known slot ownership records.
 
-    Return (arrived, open epochs). `arrived` has ownership records that assign the delivered slots to their
-    targets. The dict maps (slot, source shard) to the migration's epoch for all remaining migrations.
+    Return ownership records that assign the delivered slots to their targets, and a dict that maps (slot,
+    source shard) to the migration's epoch for every other outgoing migration in `running`.
     """
     # One arrived slot proves that the whole migration arrived: the target may have passed on only some slots.
     newest = _by_slot(all_claims)
@@ -289,8 +289,8 @@ def _open_moves(
 def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
-    Return its number, or None if no shard has them. An intact shard is preferred so that a restore does not
-    bring back a deleted user or an old password.
+    Return its number, or None if no shard has them. A shard that was not restored is preferred so that a
+    restore does not bring back a deleted user or an old password.
     """
     # The last resorts are a pre-sharding backup, which has the oldest users, and a duplicate shard 1 created
     # by mistake, which never had them.
@@ -362,10 +362,9 @@ def read_step(text: bytes) -> Fence | Settle:
 
 
 def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
-    """Encode a repair `step` as an internal write command for the shard `group`.
+    """Encode a `step` of `raftkv shard repair` as an internal write command for the shard `group`.
 
-    `SurveyRequest` and `SharedCopyRequest` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if
-    the step is stale.
+    Steps that read state reply with JSON. Steps that change it reply with 1, or with 0 if they are stale.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
 
@@ -408,8 +407,7 @@ REPAIR_COMMAND: Final = CommandSpec(
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
     """Store the repaired shard list from `step` so that this shard rejects messages from replaced groups.
 
-    Nothing changes if the stored list is at least as new. Return True if it now equals the list in
-    `step`.
+    Nothing changes if the stored list is at least as new. Return True if the two lists are now equal.
     """
     if step.shard_list.revision <= table.shard_list.revision:
         return step.shard_list == table.shard_list
@@ -426,8 +424,8 @@ def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) 
 def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
     """Complete the repair of a restored shard: store the slot owners in `step`, and resume serving slots.
 
-    Return 1, or 0 if the step is stale, or TRYAGAIN while the shard is cleaning up. The rows of slots that
-    now belong to other shards are purged later.
+    Return 1 on success, 0 if the shards' Raft groups have changed since `step` was planned, or TRYAGAIN while
+    leftover rows are still being moved or deleted. Slots that now belong to other shards are purged later.
     """
     if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored in the meantime
         return 0

@@ -1,4 +1,4 @@
-"""Connects the executor to a shard's stored state: the slot table and the rows of migrating slots."""
+"""Gives the command executor access to a shard's stored slot table and the rows of migrating slots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class StoredShard:
     """
 
     def __init__(self, settings: ServerSettings, group_id: bytes) -> None:
-        """Create the accessor for this node's Raft group, whose cluster id is `group_id`."""
+        """Start with no slot table cached. `group_id` is the cluster id of this node's Raft group."""
         self._settings = settings
         self._group_id = group_id
         self._purge = Purge()

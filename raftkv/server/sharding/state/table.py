@@ -39,7 +39,7 @@ ProofKind = Literal["stale", "replaced", "duplicate"]
 
 
 class Move(Struct, frozen=True, array_like=True):
-    """Identifies one slot migration attempt. Attempts are unique, because each increases the slots' epoch."""
+    """One attempt to migrate `slots` between two shards. Each attempt has a higher `epoch` than the last."""
 
     source: int
     target: int
@@ -88,7 +88,7 @@ class CopyPosition(Struct, frozen=True, array_like=True):
 
 
 class Claim(Struct, frozen=True, array_like=True):
-    """One shard's record of who owns the slots [first, end). Each migration increases their `epoch`."""
+    """A record of which shard owns the slots [first, end). `epoch` is a version that migrations increase."""
 
     first: int
     end: int
@@ -135,9 +135,9 @@ class ListedShard(Struct, frozen=True, array_like=True):
 
 
 def group_id_of(cluster_id: bytes) -> bytes:
-    """Return the Raft group id with which a shard's `cluster_id` starts.
+    """Return the Raft group id, which is the fixed-length prefix of a shard's `cluster_id`.
 
-    The two are equal unless the shard was once stopped as stale or replaced, which appends a random suffix.
+    The two are equal unless the shard was ever stopped as stale or replaced, which appends a random suffix.
     """
     return cluster_id[:CLUSTER_ID_BYTES]
 
@@ -153,7 +153,7 @@ class Replacement(Struct, frozen=True, array_like=True):
 
 
 class Proof(Struct, frozen=True, array_like=True):
-    """Why a shard must stop serving requests: it is stale, replaced or a duplicate. See `proofs`."""
+    """Why a shard must stop: it was rolled back, another group replaced it, or it duplicates shard 1."""
 
     kind: ProofKind
     #: The reason shown to operators, as a sentence without a subject, such as "is stale: ...".
@@ -195,7 +195,7 @@ class SharedVersion(Struct, frozen=True, array_like=True):
     number: int
 
     def includes(self, other: SharedVersion) -> bool:
-        """True if this version equals `other` or is later. False if their cluster ids differ."""
+        """True if this version of the users and settings is `other` or later, with the same cluster id."""
         return self.cluster_id == other.cluster_id and self.number >= other.number
 
 
@@ -232,8 +232,8 @@ class SlotTable(Struct, frozen=True, array_like=True):
     def id_in(self, group_id: bytes) -> bytes:
         """Return the current id of the shard, given the id of the Raft group that stores this table.
 
-        This is normally the table's `cluster_id`. A shard that stopped itself as stale or replaced has a
-        new id, `stop.next_id`. If the table was restored into another Raft group, the result is `group_id`.
+        This is normally the table's `cluster_id`. A shard gets a new id when it is taken out of service as
+        stale or replaced. If the table was restored into another Raft group, the result is `group_id`.
         """
         own_id = self.cluster_id if self.stop is None else self.stop.next_id
         return own_id if group_id_of(own_id) == group_id else group_id
