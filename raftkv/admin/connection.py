@@ -214,7 +214,10 @@ class NodeClient:
         return replies[len(login) :]
 
     def _check_admission(self, error: str, *, is_login: bool) -> None:
-        """Raise NodeUnavailable if the reply `error` means that the connection or the user was rejected."""
+        """Raise NodeUnavailable if the reply `error` means that the connection or the user was rejected.
+
+        `is_login` marks a reply received while authenticating, in which case every error is raised.
+        """
         address = str(self.address)
         code, _, reason = error.partition(" ")
         if error.startswith("ERR max number of clients"):  # Redis defines this text, without a code

@@ -2,8 +2,8 @@
 
 The archiver has no persistent state: it resumes at the end of the archive's latest timeline. Each log read
 starts with the last archived entry, which must be identical on the node. The timeline ends if no node still
-has that entry, or if the entry differs because the volumes were rolled back. The next snapshot then starts a
-new timeline.
+has that entry, or if the entry differs because the disks were reverted to an older copy. The next snapshot
+then starts a new timeline.
 
 This check needs a timestamped entry, because a new leader's empty entry can be identical in two timelines.
 Every segment therefore ends with a COMMAND entry, which the leader appends on request if necessary.
@@ -188,7 +188,7 @@ class Archiver:
         self._chain = chain
 
     async def check(self) -> None:
-        """Check the latest restore point for missing objects, and schedule a snapshot if there are any.
+        """Schedule a new snapshot if an object needed to restore the latest backup is missing.
 
         The new snapshot uploads any missing files again and joins the current timeline, so a false alarm
         costs an extra snapshot but loses no restore point.
@@ -243,8 +243,8 @@ class Archiver:
     async def _hold(self, *numbers: int) -> None:
         """Make all nodes retain their log for this backup, with RAFT BACKUP HOLD.
 
-        `numbers` are the first index to retain (0 releases the log) and, optionally, the cluster time up to
-        which the archive is restorable.
+        `numbers` are the command's arguments: the first log index to retain (0 for none) and, optionally, the
+        time of the archive's latest restore point.
         """
         await call_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
@@ -294,8 +294,8 @@ class Archiver:
     def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
         """End the current timeline, because the leader's log does not contain the last archived entry.
 
-        Unless `is_certain`, a lagging or unreachable follower may still have that entry. A continuous backup
-        then raises AdminError instead for up to `GAP_WAIT_SECONDS`, so that the caller retries.
+        `is_certain` is False if a lagging or unreachable follower may still have that entry. In that case, a
+        continuous backup keeps the timeline for `GAP_WAIT_SECONDS`, and raises AdminError to be retried.
         """
         if self._job.is_following and not is_certain:
             if chain.gap_at_s is None:
@@ -305,9 +305,9 @@ class Archiver:
         self._end_timeline(reason)
 
     async def _copy_from(self, node: Address, chain: _Chain, goal: int) -> int:
-        """Archive a node's log up to at least index `goal`, if available. Return the last index read.
+        """Archive a node's log until index `goal` or its last applied entry. Return the last index read.
 
-        Raises _NotContinued if the node's log does not continue the timeline.
+        `chain` tracks the last archived entry. Raises _NotContinued if the node does not have that entry.
         """
         is_done = False
         while not is_done:
@@ -350,7 +350,7 @@ class Archiver:
         return leader, await call_node(self._client, leader, "MARK", self._cluster_id)
 
     async def _wait_for_entry(self, node: Address, index: int) -> States:
-        """Wait until a node has applied entry `index`, and return its state."""
+        """Poll a node until it has applied entry `index`. Return {node: its RAFT BACKUP STATE reply}."""
         for _ in range(_POLLS_MAX):
             states = await fetch_states(self._client, [node], self._cluster_id)
             if states[node].applied_index >= index:
@@ -431,7 +431,7 @@ class Archiver:
         """Have a node take a snapshot, and copy it into the archive, starting a new timeline if needed.
 
         `latest` is the archive's latest timeline, and `is_current` is True if the node is known to be up to
-        date. Both are used to detect that the cluster's volumes were rolled back.
+        date. Both are used to detect that the cluster's disks were reverted to an older copy.
         """
         job = self._job
         if self.needs_first_snapshot:  # the log from a failed attempt is useless without a snapshot

@@ -1,4 +1,4 @@
-"""Restores a node's data directory or a temporary state from an archive, and verifies archives."""
+"""Restores a backup into a node's data directory or a temporary database, and verifies archives."""
 
 from __future__ import annotations
 
@@ -127,10 +127,10 @@ def read_slots(state_path: Path) -> StoredSlots:
 
 
 def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> dict[int, SlotRanges]:
-    """Call `visit` for each shard that had data at the restore point. Return the slots by shard number.
+    """Restore each shard that had data at the restore point, and return the slots by shard number.
 
-    `visit` takes a shard number, restores that shard, and returns its slot table and owned slots. The other
-    shards are discovered from these tables. A slot that two shards claim goes to the more recent owner.
+    `visit(number)` restores one shard, and returns its slot table and owned slots. Shard 1 goes first, and
+    the slot tables reveal the other shards. A slot that two shards claim goes to the more recent owner.
     Raises NotRestorable if no shard has the data of some slot.
     """
     tables = []

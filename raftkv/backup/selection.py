@@ -56,7 +56,7 @@ def at_of(restore_point: RestorePoint) -> str:
 def _time_of(restore_points: list[RestorePoint]) -> str:
     """Return the --at timestamp that selects all of these restore points, one per shard.
 
-    If that time occurs more than once in the log, it gets the prefix "last:" or "first:".
+    If a clock reset made that time occur twice in the log, the prefix "last:" or "first:" selects one.
     """
     time_ms = max(each.position.time_ms for each in restore_points)
     for occurrence in ("", "last", "first"):
@@ -138,7 +138,7 @@ class Selection:
 
     @cached_property
     def _latest(self) -> dict[int, RestorePoint]:
-        """The restore point of each shard at the latest time that all shards have reached."""
+        """The restore points, by shard number, for the latest time that every shard's backup covers."""
         archived = {each.info.number for each in self._all_groups}
         first = self._group_of(min(each.info.number for each in self.groups)).info
         # Skip removed shards, whose backups remain but no longer advance.

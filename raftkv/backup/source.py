@@ -60,7 +60,10 @@ async def call_node(
 async def call_nodes(
     client: ClusterClient, nodes: Iterable[Address], *words: Word, reply_type: type[Any] | None = None
 ) -> dict[Address, Any]:
-    """Send RAFT BACKUP to all `nodes`, and return their replies. Raises AdminError if none responds."""
+    """Send RAFT BACKUP `words` to all `nodes`, and return the replies of the nodes that respond.
+
+    With `reply_type`, the replies are decoded from JSON. Raises AdminError if no node responds.
+    """
     replies, failures = await client.for_nodes(nodes).on_all("RAFT", "BACKUP", *words, reply_type=reply_type)
     if not replies:
         raise combined(failures.values())
@@ -68,7 +71,7 @@ async def call_nodes(
 
 
 async def fetch_states(client: ClusterClient, nodes: Iterable[Address], *cluster_id: str) -> States:
-    """Return the backup state of each reachable node. Raises AdminError if no node responds.
+    """Return each reachable node's role, applied index and members. Raises AdminError if none responds.
 
     With `cluster_id`, nodes of other clusters are omitted.
     """
@@ -80,8 +83,8 @@ async def read_entries(
 ) -> list[Entry] | None:
     """Read a batch of applied log entries from a node, starting at index `first`.
 
-    Return None if that entry was compacted, and an empty list if it is not applied yet. The batch has at
-    least two entries if available. Raises NodeUnavailable if the request fails.
+    Return None if that entry was compacted, and an empty list if it is not applied yet. A list of one means
+    that no later entry is applied. Raises NodeUnavailable if the request fails.
     """
     # Both replies come from the same process, so the first entry identifies the timeline of the rest.
     head, rest = await client.pipeline(
@@ -120,7 +123,10 @@ class Download:
         self._client.close()
 
     async def begin(self, state: SourceState, *, may_be_stale: bool) -> Manifest:
-        """Have the node take a snapshot, and return its manifest. Raises AdminError."""
+        """Have the node take a snapshot, and return its manifest. Raises AdminError on failure.
+
+        `state` is the node's reported status. Unless `may_be_stale`, it first catches up with the leader.
+        """
         words = ("BEGIN", "STALE") if may_be_stale else ("BEGIN",)
         seconds_max = _BEGIN_SECONDS_MAX + state.state_bytes // _BEGIN_BYTES_PER_SECOND
         reply = await self._ask(*words, seconds_max=seconds_max)

@@ -93,10 +93,10 @@ def _opened_source(
     cluster: str,
     key_file: Path | None,
 ) -> Iterator[tuple[Path | Source, str]]:
-    """Resolve the SOURCE argument `text`, and yield (RDB file or server, name of the import).
+    """Resolve the SOURCE argument `text`, and yield (RDB file or server, description of the backup).
 
-    A backup archive is exported to a temporary RDB file in `directory`, and the name identifies the archive
-    and its restore point. For other sources, the name is empty.
+    A backup archive is exported to a temporary RDB file in `directory`, and described as "URL --at POINT"
+    plus any --match options. For other sources, the description is empty.
     """
     from raftkv.backup.archive.archive import is_archive
     from raftkv.migrate.source import source_of

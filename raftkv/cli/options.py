@@ -78,7 +78,7 @@ def ask_for_confirmation(phrase: str) -> bool:
 
 
 def _default_node(environ: Mapping[str, str]) -> str:
-    """Return the default for --node. Inside a node's container, this is the local node."""
+    """Return the default for --node: RAFTKV_NODE, or else 127.0.0.1 with RAFTKV_PORT or the default port."""
     port_text = environ.get("RAFTKV_PORT", "")
     # Kubernetes sets this variable to a URL if a Service is named raftkv.
     is_port = port_text.isdecimal() and port_text != "0"
@@ -146,7 +146,7 @@ class ClusterOptions:
     def _named(self) -> tuple[list[Address], Url]:
         """The pair (addresses, URL), parsed from --node or the environment.
 
-        The URL holds the credentials and TLS options for all addresses. Both are empty if no URL was given.
+        The URL holds the credentials and TLS options for all addresses. It has none if no URL was given.
         """
         if self.host == "":
             raise ConfigError("must not be empty", source="--host")

@@ -62,7 +62,7 @@ def _setting_parameters() -> list[Parameter]:
 
 
 def settings_environment() -> dict[str, str]:
-    """Return the environment for `config_from`, without the variables that are not settings."""
+    """Return `os.environ` without the RAFTKV_* variables that are not node settings."""
     others = {*TOOL_VARIABLES, *foreign_variables(os.environ), *kubernetes_variables(os.environ)}
     environ = {name: text for name, text in os.environ.items() if name not in others}
     if environ.pop(SECRET_VARIABLE, ""):
@@ -76,7 +76,7 @@ def warn_of_foreign_variables() -> None:
 
 
 def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
-    """Load the configuration from the file, the environment and the options. Raises ConfigError.
+    """Load the configuration from a file, the environment and the options in `texts`. Raises ConfigError.
 
     If there is no file and no network setting, also enable 127.0.0.1:6379, so that `redis-cli` works without
     arguments. Otherwise that port is opt-in, to avoid opening an unexpected plaintext port.

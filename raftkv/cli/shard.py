@@ -280,7 +280,7 @@ def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *
 
 
 def parse_weights(texts: list[str]) -> dict[int, float]:
-    """Parse weights such as `2=1.5`. Raises ConfigError."""
+    """Parse SHARD=WEIGHT arguments into weights by shard number. Raises ConfigError if one is malformed."""
     weights = {}
     for text in texts:
         if (found := re.fullmatch(r"([0-9]{1,4})=([0-9]{1,6}(?:\.[0-9]{1,6})?)", text)) is None:

@@ -54,8 +54,8 @@ def expiry_text(expiry_s: int) -> str:
 def check_dates(new: Certificates, current: Certificates | None = None) -> None:
     """Raise ConfigError if a certificate file is expired or not yet valid, unless `current` already uses it.
 
-    The node's own certificates must all be valid. A CA bundle needs at least one valid CA. If it includes
-    issuers of the node's certificates, only those count.
+    The node's own certificates must all be valid. A CA bundle needs one valid CA, which must be an issuer of
+    the node's certificates if the bundle contains such an issuer.
     """
     issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
     now_s = time.time()
@@ -90,12 +90,12 @@ class Secrets:
 
     @property
     def certificates(self) -> Certificates:
-        """The current TLS contexts, and the expiry of each file."""
+        """The current TLS contexts, and the expiry time of each certificate file."""
         return self._contents.certificates
 
     @property
     def for_peers(self) -> tuple[bytes, ...]:
-        """The keys for peer handshakes: each cluster secret, prefixed with the constructor's `purpose`."""
+        """The keys that authenticate peer connections, one for each configured cluster secret."""
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def attach(self, transport: Transport) -> None:
@@ -144,7 +144,7 @@ class Secrets:
 
 
 def _file_versions(config: EngineConfig) -> list[tuple[int, int, int] | None]:
-    """Return each configured file's inode, ctime and size, to detect new content or a changed symlink."""
+    """Return (inode, ctime, size) for each `*_file` setting, or None if the file is unset or missing."""
     versions: list[tuple[int, int, int] | None] = []
     for path in (getattr(config, each.name) for each in fields(config) if each.name.endswith("_file")):
         try:

@@ -31,9 +31,9 @@ DigestSteps = Generator[None, None, tuple[bytes, bytes | None]]
 
 
 class Comparison(Struct, frozen=True, array_like=True):
-    """The payload of a DIGEST entry: the range to compare at this entry, and all results so far.
+    """The progress of the check that replicas hold identical data, stored in each DIGEST log entry.
 
-    A *pass* compares all ranges in key order. The sets hold node ids.
+    A *pass* hashes the whole keyspace in order, one key range per entry. The sets hold node ids.
     """
 
     #: Detects a row restored from another cluster, whose node ids do not apply here.
@@ -74,18 +74,18 @@ class Comparison(Struct, frozen=True, array_like=True):
 
     @property
     def corrupt(self) -> frozenset[int]:
-        """The ids of the nodes that must resync, because their data differs from a verified majority."""
+        """The ids of the nodes whose data differed from the majority's, once the comparison is complete."""
         return self.mismatched if self.first is None and self.verified else frozenset()
 
     @property
     def range_scale(self) -> int:
-        """The size of the key range being compared, as a multiple of the size of the first range."""
+        """The multiplier for the number of rows hashed per key range. It doubles after every 32 ranges."""
         return 1 << (self.ranges_count // _DOUBLING_RANGES)
 
 
 @dataclass(slots=True, eq=False)
 class PendingDigest:
-    """The last applied DIGEST entry, and the digest computation that it requests."""
+    """The latest applied request to compare replicas (a DIGEST entry), and the generator that hashes rows."""
 
     comparison: Comparison
     #: Hashes the range as of that entry. None between passes, and after a restart or a snapshot.
@@ -110,7 +110,7 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
 
 
 def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:
-    """Hash about `rows_max` rows, yielding after each small batch. Closing the generator releases `rows`.
+    """Hash about `rows_max` of `rows`, as a generator that pauses after each small batch.
 
     Return the BLAKE2b digest as 40 hex digits, and the key at which to continue, or None after the last row.
     """

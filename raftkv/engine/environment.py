@@ -43,7 +43,7 @@ class GuardedLoop:
         self.is_running = True
 
     def run(self, callback: Callable[..., None], *args: object) -> None:
-        """Call `callback(*args)` now, unless the loop has stopped. An exception goes to `fail`."""
+        """Call `callback(*args)` now, unless the loop has stopped. Any exception stops the node."""
         if self.is_running:
             try:
                 callback(*args)

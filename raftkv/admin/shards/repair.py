@@ -30,7 +30,7 @@ _RANGES_SHOWN_MAX: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The effect of `raftkv shard repair` on the slots and data of one restored or stopped shard."""
+    """The slots that one shard keeps or gives up in `raftkv shard repair`, and any data that it loses."""
 
     number: int
     #: Slots that the shard will serve with its existing keys.
@@ -222,10 +222,10 @@ def _is_rejection(failure: AdminError) -> bool:
 
 
 def _next_to_survey(surveys: list[Survey]) -> ListedShard | None:
-    """Return a shard that the surveyed shards list but that is not surveyed yet, or None.
+    """Return the next shard to query: one that is listed in `surveys` but has no survey. None if done.
 
-    A restored shard's list is ignored if all of that shard's own addresses have changed. The shard may be
-    part of a clone, whose list still points to the original cluster, which the repair must not modify.
+    The shard list of a shard that was restored to entirely new addresses is ignored. It may still point to
+    the original cluster, which must not be modified when repairing a clone.
     """
     trusted = []
     for each in surveys:

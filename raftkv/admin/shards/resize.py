@@ -76,7 +76,10 @@ async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: i
 
 
 async def run_moves(cluster: ClusterClient, planned: list[PlannedMove], *, ignores_clocks: bool) -> None:
-    """Run the `planned` slot migrations one at a time. Raises AdminError."""
+    """Run the `planned` slot migrations in order, despite clock skew if `ignores_clocks` is set.
+
+    Raises AdminError if a migration fails.
+    """
     for done_count, each in enumerate(planned):
         cluster.reporter.progress("rebalancing", done_count, len(planned), unit="moves")
         await move(cluster, each.slots, each.target, ignores_clocks=ignores_clocks)
@@ -87,7 +90,8 @@ async def plan_removal(
 ) -> list[PlannedMove] | None:
     """Plan the slot moves that empty shard `number`. Return None if the shard was already removed.
 
-    Raises AdminError if the shard cannot be removed, for example because it is shard 1.
+    `weights` maps shard numbers to their relative share of slots. Raises AdminError if the shard cannot be
+    removed, for example because it is shard 1.
     """
     if number == FIRST_SHARD:
         raise AdminError(
@@ -103,7 +107,10 @@ async def plan_removal(
 async def remove(
     cluster: ClusterClient, number: int, weights: Mapping[int, float], *, ignores_clocks: bool
 ) -> list[PlannedMove]:
-    """Migrate all slots off shard `number` and remove it. Return the moves performed. Raises AdminError."""
+    """Migrate all slots off shard `number` and remove it. Return the moves performed. Raises AdminError.
+
+    `weights` maps shard numbers to their relative share of slots. `ignores_clocks` tolerates clock skew.
+    """
     done: list[PlannedMove] = []
     while (planned := await plan_removal(cluster, number, weights)) is not None:
         await run_moves(cluster, planned, ignores_clocks=ignores_clocks)

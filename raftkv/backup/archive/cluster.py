@@ -58,7 +58,7 @@ _Decoded = TypeVar("_Decoded")
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """The metadata of an archived Raft group, stored in its INFO object."""
+    """The metadata of an archived Raft group, such as its cluster id and shard number."""
 
     cluster_id: str
     #: The shard number, and the cluster id of shard 1. 0 and empty if the cluster is unsharded.
@@ -111,7 +111,7 @@ class ClusterArchive:
     def new_timeline(self, reverts_count: int = 0) -> str:
         """Return a unique name for a new timeline, without writing to the archive.
 
-        The name encodes `reverts_count`, the number of times that the cluster's volumes were rolled back.
+        The name encodes `reverts_count`: how often the cluster's disks were reverted to an older copy.
         """
         number = max((int(each.name.partition("-")[0]) for each in self.timelines()), default=0)
         suffix = f"-revert{reverts_count}" if reverts_count else ""
@@ -220,7 +220,10 @@ class ClusterArchive:
         return content
 
     def chunks(self, file: SnapshotFile, key_tag: str) -> Iterator[bytes]:
-        """Yield a snapshot file in decrypted chunks. Its digest is verified after the last chunk."""
+        """Yield a snapshot file in decrypted chunks. A digest mismatch raises ArchiveCorrupted at the end.
+
+        `key_tag` identifies the public keys that the file was encrypted with.
+        """
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for name in _parts_of(file, key_tag).values():
             chunk = self._keys.decrypt(self._read(name, PART_BYTES), key_tag, self.url)
@@ -356,10 +359,10 @@ class ClusterArchive:
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
     def check_complete(self, timeline_name: str, last_index: int, first_index: int = 0) -> int:
-        """Check that no object is missing from a timeline's latest snapshot, or its log up to `last_index`.
+        """Raise ArchiveCorrupted if a timeline's latest snapshot or later log has missing objects.
 
-        Raises ArchiveCorrupted otherwise. Log segments that start before `first_index` are skipped, to keep
-        the listing short. Return the value to pass as `first_index` in the next call.
+        The log must extend to `last_index`. For speed, segments that start before `first_index` are not
+        listed. Return the value to pass as `first_index` in the next call.
         """
         directory = f"{self.info.cluster_id}/timelines/{timeline_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]

@@ -85,8 +85,8 @@ def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
 def _old_snapshots(timeline: Timeline, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
     """Return a timeline's snapshots in log order, stopping before the first one newer than `cutoff_ms`.
 
-    Later snapshots can only look old because the clock was set back. Snapshots dated after `now_ms` have a
-    wrong timestamp, and are ignored.
+    Any later snapshot is newer too, even if a clock reset gave it an old timestamp. Snapshots dated after
+    `now_ms` have a wrong timestamp, and are ignored.
     """
     past = (each for each in timeline.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))

@@ -36,7 +36,7 @@ class Content(Struct):
     data: bytes = b""
 
     def positions(self) -> list[Position]:
-        """Return the position of the entry before this segment, followed by those of its own entries.
+        """Return the index, term and time of the entry before this segment, and of each entry in it.
 
         Only the first and the last position can have a checksum.
         """
@@ -57,7 +57,10 @@ class Content(Struct):
             )
 
     def entries(self, segment: Segment, keys: Keys, url: str) -> list[Entry]:
-        """Decrypt, decompress and return the segment's log entries. Raises WrongKey, ArchiveCorrupted."""
+        """Return the segment's log entries. Raises WrongKey if `keys` cannot decrypt them.
+
+        Raises ArchiveCorrupted if they are invalid. `url` is used only in error messages.
+        """
         compressed = keys.decrypt(self.data, self.key_tag, url)
         try:
             data = zlib.decompressobj().decompress(compressed, min(segment.size_bytes, SEGMENT_BYTES_MAX) + 1)

@@ -64,7 +64,7 @@ class Store(Protocol):
         """Delete objects durably, in any order. Missing ones are skipped."""
 
     def become_owner(self) -> None:
-        """If running as root, switch to the user who owns the store's local directory, if it has one."""
+        """If running as root on a local store, switch the process to the user who owns the directory."""
 
 
 def open_store(url: str) -> Store:

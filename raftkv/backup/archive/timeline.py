@@ -63,7 +63,7 @@ class Point:
 class Position:
     """Identifies a log entry by its index, term and cluster time.
 
-    The time is needed because a cluster whose volumes were rolled back reuses indexes and terms.
+    The time is needed because a cluster reuses indexes and terms if its disks are reverted to an older copy.
     """
 
     index: int
@@ -127,7 +127,7 @@ class RestoreTarget:
 def parse_target(text: str) -> RestoreTarget:
     """Parse an entry index, an ISO 8601 timestamp with a time zone, or "latest". Raises ValueError.
 
-    A timestamp may have the prefix "first:" or "last:".
+    If a clock reset made a timestamp occur twice in the log, the prefix "first:" or "last:" selects one.
     """
     if text == "latest":
         return RestoreTarget()
@@ -211,7 +211,7 @@ class Timeline:
     """
 
     def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
-        """Build a timeline from snapshot and packed segment metadata in any order. See `timelines_of`."""
+        """Build a timeline from unsorted metadata. Each segment is a `Segment` encoded with `_PACKED`."""
         self.name = name
         #: Oldest first.
         self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.created_ms))
@@ -298,23 +298,23 @@ def timelines_of(names: Iterable[str]) -> list[Timeline]:
 def latest_timeline(timelines: Sequence[Timeline]) -> Timeline | None:
     """Return the timeline that contains the cluster's latest state, or None if there are no timelines.
 
-    That is the timeline with the highest log index since the most recent volume rollback. Timestamps are
-    not compared, because a clock may have been wrong.
+    That is the timeline with the highest log index since the cluster's disks were last reverted to an older
+    copy. Timestamps are not compared, because a clock may have been wrong.
     """
     return max(timelines, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
 
 
 def reverts_in(timeline_name: str) -> int:
-    """Return the number of volume rollbacks that preceded a timeline, as encoded in its name."""
+    """Parse from a timeline's name how often the cluster's disks had been reverted to an older copy."""
     return int(timeline_name.partition("-revert")[2] or 0)
 
 
 def reverts_before(position: Position, latest: Timeline | None, *, is_current: bool) -> int:
-    """Return how many volume rollbacks precede a new timeline that starts with a snapshot at `position`.
+    """Return how often the cluster's disks were reverted to an older copy before a new snapshot.
 
-    This is the count of `latest`, the latest timeline before the snapshot was taken, plus 1 if the log index
-    has gone backward since. Unless the snapshot is known to be up to date (`is_current`), a lower index may
-    just mean a lagging node, so it counts only if the snapshot also has a later timestamp.
+    This is the count recorded in the previous timeline, `latest`, plus 1 if the snapshot's `position` has a
+    lower index than that timeline's end. To rule out a lagging node, the snapshot must also be known to be up
+    to date (`is_current`) or have a later timestamp.
     """
     if latest is None:
         return 0

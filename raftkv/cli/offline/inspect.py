@@ -140,7 +140,8 @@ def run_log(
 ) -> int:
     """Print the log entries from index `first` to `last`. Return the exit code: 1 if the log is corrupt.
 
-    Raises DataDirRefused, StorageFailure or OSError if the data directory or its log cannot be opened.
+    `has_rows` also prints the rows that each entry changes. Raises DataDirRefused, StorageFailure or OSError
+    if the data directory or its log cannot be opened.
     """
     is_intact = True
 
@@ -206,7 +207,7 @@ def _applied_in(path: Path) -> int | None:
 
 
 def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, object], list[str]]:
-    """Describe a log entry as a JSON object and as text lines. `has_rows` includes its row changes."""
+    """Return a log entry as (JSON object, text lines), including the rows it changes if `has_rows`."""
     if isinstance(entry, LogCorrupted):
         return {"index": entry.index, "corrupt": entry.detail}, [
             f"CORRUPT entry {entry.index}: {entry.detail}"

@@ -119,9 +119,9 @@ class ClusterShape:
 
 
 def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
-    """Return the topology `wanted`, updated with the shard history, such as removals, of earlier runs.
+    """Return the topology `wanted`, plus which shards were removed and whether it started unsharded.
 
-    The history is read from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
+    These facts come from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
     """
     try:
         saved = _read_cluster_file(path / _CLUSTER_FILE)
@@ -178,7 +178,7 @@ class ClusterDir:
         return self.path / f"node{node_id}"
 
     def save_shape(self) -> None:
-        """Atomically save the topology to cluster.json. Validate it first, since later runs must match it."""
+        """Atomically save the topology to cluster.json. The caller must have validated the topology."""
         unfinished = self.path / _UNFINISHED_FILE
         shape = self.shape
         stored: dict[str, object] = {"format": _FORMAT, "nodes": shape.nodes, "port": shape.port}
@@ -264,7 +264,7 @@ class ClusterDir:
         os.write(self._lock, f"{os.getpid()}\n".encode())
 
     def _check_shape(self) -> None:
-        """Check that cluster.json matches the topology. Without that file, the directory must be empty."""
+        """Raise ConfigError if cluster.json has another topology, or is missing in a nonempty directory."""
         try:
             saved = _read_cluster_file(self.path / _CLUSTER_FILE)
         except FileNotFoundError:

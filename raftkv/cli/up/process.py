@@ -40,7 +40,7 @@ class NodeProcess:
     def __init__(
         self, node_id: int, config_path: Path, log_path: Path, *, restart: bool, say: Callable[[str], None]
     ) -> None:
-        """Prepare to run a node. `say` prints a message to the user, such as that the node has exited."""
+        """Prepare to run a node, restarting it on exit if `restart` is set. `say` prints a user message."""
         self._node_id = node_id
         self._config_path = config_path
         self._log_path = log_path

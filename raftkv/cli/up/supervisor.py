@@ -65,7 +65,7 @@ class Screen:
         self._console.print(text, markup=False, highlight=False, soft_wrap=True)
 
     def draw(self, groups: list[GroupStatus], notes: dict[int, str]) -> None:
-        """Update the table of each Raft group, if there is a terminal."""
+        """Redraw the status table of each Raft group on a terminal. `notes` has a remark per node id."""
         if self.live is not None:
             self.live.update(Group(*(table_of(each, notes=notes) for each in groups)), refresh=True)
 
@@ -74,9 +74,9 @@ class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
     def __init__(self, directory: ClusterDir, config: ServerConfig, *, restart: bool, screen: Screen) -> None:
-        """Prepare to run the nodes. `config` is any node's configuration, for the settings that they share.
+        """Prepare to run the nodes, restarting any that exit if `restart` is set.
 
-        Raises ConfigError if the password file is unreadable.
+        `config` is any node's configuration. Raises ConfigError if its password file is unreadable.
         """
         self._directory = directory
         self._config = config
@@ -280,10 +280,10 @@ class Supervisor:
 def run_up(
     path: Path, shape: ClusterShape, environ: Mapping[str, str], settings: Mapping[str, str], *, restart: bool
 ) -> int:
-    """Run a cluster until it is stopped. Raises ConfigError before any node starts.
+    """Run a local cluster until it is stopped, and return the exit code.
 
-    Optional ports that `shape` leaves unset get their defaults. `environ` (RAFTKV_*) and `settings` apply to
-    all nodes, and `settings` takes precedence.
+    `environ` (RAFTKV_*) and `settings` apply to all nodes, and `settings` takes precedence. With `restart`,
+    nodes that exit are restarted. Invalid options raise ConfigError before any node starts.
     """
     shape = continued_shape(path, shape)
     refuse_impossible(shape)

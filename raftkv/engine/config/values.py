@@ -211,7 +211,7 @@ class ModuleLevels(Kind):
         super().__init__("a list of module=level pairs, such as engine.transport=error,server.core=info")
 
     def is_valid(self, value: object) -> bool:
-        """True if each name is an existing package or module, without the "raftkv." prefix, as in logs."""
+        """True for a "module=level,..." string whose modules all exist. Names omit the "raftkv." prefix."""
         if not isinstance(value, str) or len(value) > 1024:
             return False
         try:

@@ -94,7 +94,7 @@ class Compactor:
         self._written_bytes = self._disks.kv_store.written_bytes
 
     def _drop_tombstones(self) -> None:
-        """If tombstones are worth removing, start the next step: first a flush, then a compaction."""
+        """Start a RocksDB flush or compaction if tombstones slow down scans, or pile up on a quiet node."""
         store = self._disks.kv_store
         self._skipping_ns += store.take_skipping_ns()
         if self._is_compacting or self._is_receiving() or self._is_sending():

@@ -24,9 +24,9 @@ class Flushes:
         on_flushed: Callable[[], None],
         count_changes: Callable[[], int] = int,
     ) -> None:
-        """`flush` makes the state durable; it runs on a thread. `on_flushed` is called after each flush.
+        """Start the thread that runs `flush`, which writes the applied data to disk.
 
-        `count_changes` returns the number of changes so far, which only `status` reports.
+        `on_flushed` is called after each flush. `count_changes` returns the total changes, for statistics.
         """
         self._on_flushed = on_flushed
         self._flusher = loop.start_writer("flush", flush, self._on_done)
@@ -63,7 +63,7 @@ class Flushes:
         )
 
     def _on_done(self, number: int) -> None:
-        """Record that all flushes up to `number` are done."""
+        """Record that the flush requests up to sequence number `number` are done, and call `on_flushed`."""
         now_ns = self._clock.now_ns()
         self._took_ns = now_ns - self._began_ns
         self._began_ns = now_ns  # start of the next flush, if one is pending

@@ -33,7 +33,7 @@ class Forwarder:
         send: Callable[[Message], None],
         wake: Callable[[], None],
     ) -> None:
-        """`incarnation` identifies this run of the node's process. `wake` schedules another iteration."""
+        """Create the forwarder. `incarnation` identifies this process run; `wake` schedules the group."""
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -85,8 +85,8 @@ class Forwarder:
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Remove and return the unanswered batches that were forwarded in a term before `applied_term`.
 
-        They will never be applied. Batches that may have hung the old leader are marked so that they are not
-        retried.
+        They will never be applied. If the old leader hung, the batches that could have caused the hang are
+        marked to be rejected instead of retried.
         """
         lost = self.outbox.take_lost(applied_term)
         for batch in lost:

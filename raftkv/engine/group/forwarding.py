@@ -63,7 +63,7 @@ _count_of: Final = itemgetter(2)
 
 @dataclass(slots=True)
 class _Open:
-    """A forwarded batch whose result is not in the log yet, with its sequence number and encoding."""
+    """A forwarded batch that awaits its result, with its sequence number and serialized payload."""
 
     number: int
     batch: PendingBatch
@@ -74,7 +74,7 @@ class ForwardOutbox:
     """The batches that this node has forwarded to the leader."""
 
     def __init__(self, node_id: int, incarnation: int) -> None:
-        """`incarnation` identifies this run of the node's process."""
+        """Create an empty outbox. `incarnation` distinguishes this process from the node's earlier runs."""
         self._node_id = node_id
         self._incarnation = incarnation
         self._term = 0
@@ -118,11 +118,11 @@ class ForwardOutbox:
         return self._message(waiting, to)
 
     def resend(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
-        """Return the messages that resend in-flight batches after a timeout without progress.
+        """Return the messages that resend unanswered batches to the leader `to`, or [] if no retry is due.
 
-        The list is empty if no retry is due or no client is waiting. A retry normally covers the oldest 1 MB.
-        If those batches are applied and progress stops again, the next retry covers all the rest, because the
-        leader ignores every batch after a gap, and partial retries would never catch up with new writes.
+        A retry normally resends the oldest 1 MB. If only those batches get applied, the next retry resends
+        all the rest, because the leader ignores every batch after a gap, and partial retries would never
+        catch up with new writes.
         """
         if not self.has_unanswered:
             return []
@@ -145,10 +145,10 @@ class ForwardOutbox:
         return messages
 
     def keep_alive(self, *, to: int, real_ns: int) -> Forward | None:
-        """Return a keepalive, which signals to the leader that clients are still waiting. None if not due.
+        """Return a keepalive to show the leader `to` that clients still await replies. None if not due.
 
         No keepalive is sent while a cancellation is in flight, or the leader could resume canceled batches.
-        `real_ns` is monotonic time, not `DeadlineClock` time, which almost stops while the leader is busy.
+        `real_ns` is the current monotonic time, because `DeadlineClock` can slow down.
         """
         if not self.has_unanswered:
             return None
@@ -235,7 +235,7 @@ class ForwardOutbox:
         return unanswered
 
     def cancellation(self, to: int) -> Forward:
-        """Return the message that cancels the batches on the leader. Call it after `cancel_in_flight`."""
+        """Return the message that makes the leader `to` drop the batches canceled by `cancel_in_flight`."""
         return self._message(self._open[self._newest_number], to)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
@@ -305,10 +305,10 @@ class ForwardInbox:
         return batch
 
     def on_contact(self, forward: Forward, queue: WriteQueue) -> None:
-        """Mark the sender of `forward` as responsive, and move its set-aside batches back into `queue`.
+        """Mark the sender of `forward` as responsive, and requeue the writes suspended while it was not.
 
-        Call this after `take`. Only keepalives and accepted batches have this effect: any other batch may
-        follow a lost cancellation, and would revive canceled writes.
+        Call this after `take`. Does nothing unless `forward` is a keepalive or an accepted batch: if an
+        earlier message is missing, it may have canceled the suspended writes.
         """
         sender = self._senders.get((forward.sender, forward.incarnation))
         if sender and (forward.number <= sender.taken_number or forward.number == _KEEPALIVE_NUMBER):

@@ -22,7 +22,7 @@ _SECOND_NS: Final = 1_000_000_000
 
 
 class LogHolds:
-    """The log entries that backup agents need, and the backup lag of the most up-to-date archive."""
+    """Tracks which log entries must be retained for backup agents, and the agents' lag and errors."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -47,9 +47,9 @@ class LogHolds:
             del self._holds[next(iter(self._holds))]
 
     def first_held(self, first_index: int) -> int | None:
-        """Return the lowest index that an agent needs from a log that starts at `first_index`, or None.
+        """Return the lowest log index that a backup agent still needs, or None if there is none.
 
-        A hold on an already compacted entry does not count, because its agent cannot use this log.
+        Agents that need entries before `first_index` are ignored, because those are already compacted.
         """
         now_ns = self._clock.now_ns()
         held = (first for first, end_ns in self._holds.values() if first >= first_index and now_ns < end_ns)
@@ -67,7 +67,7 @@ class LogHolds:
     def on_health(self, name: bytes, failure: str | None) -> None:
         """Record the error that the backup agent `name` reports, or clear it if `failure` is None.
 
-        An error from a different agent is cleared only if it was last reported over 30 seconds ago.
+        Only one error is stored. An agent can clear another agent's error only once it is 30 seconds old.
         """
         now_ns = self._clock.now_ns()
         if failure or name == self._failed_name or now_ns - self._failed_ns > SILENCE_SECONDS * _SECOND_NS:

@@ -80,7 +80,10 @@ class Proposer:
         wake: Callable[[], None],
         wake_in: Callable[[int], None],
     ) -> None:
-        """`is_stalled` reports a write stall. `wake` and `wake_in` schedule an iteration of the group."""
+        """Create the proposer. `is_stalled` returns True while storage is not accepting writes.
+
+        `wake` schedules the group's main loop now, and `wake_in` after a delay in nanoseconds.
+        """
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -128,7 +131,7 @@ class Proposer:
         self._paused_until_ns = NEVER_NS if self._is_quarantined else until_ns
 
     def set_quarantined(self, is_quarantined: bool) -> None:
-        """Suspend or resume writes and expiry. A quarantined node could replicate corrupt rows."""
+        """Suspend writes and expiry while this node's data may be corrupt, or resume them if False."""
         self._is_quarantined = is_quarantined
         self.pause(self._requested_pause_ns)
 
@@ -143,7 +146,7 @@ class Proposer:
     # -- events -----------------------------------------------------------------------------
 
     def begin_iteration(self) -> bool:
-        """Start one pass of the Raft group's loop, and propose any requested deletion of expired data.
+        """Start one pass of the group's main loop, and delete expired data if `request_expiry` was called.
 
         Return True if commands are still queued because they did not fit into the previous log entry.
         """
@@ -156,7 +159,7 @@ class Proposer:
     def take_forward(self, forward: Forward) -> None:
         """Queue the writes that a follower has forwarded in this term.
 
-        A batch that doesn't fit into the queue is ignored; its origin sends it again.
+        If the queue is full, the batch is ignored, and the follower resends it later.
         """
         is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
         if (is_full or not self._accepts_forwards) and forward.payload != CANCELLATION:
@@ -193,7 +196,7 @@ class Proposer:
     # -- entries with commands --------------------------------------------------------------
 
     def propose_queued(self) -> None:
-        """As the leader, run and propose queued writes until the queue is empty or the rest must wait."""
+        """As the leader, run and propose as many queued writes as batching and backpressure allow."""
         if self._deadline_clock.now_ns < self._paused_until_ns:
             return
         queue = self._queue
@@ -231,10 +234,10 @@ class Proposer:
                 self._propose_unblocked(now_ns)
 
     def _propose_unblocked(self, now_ns: int) -> None:
-        """Propose the writes of the clients that the latest entry unblocks, without waiting for more.
+        """Retry blocking commands, such as BLPOP, after a proposal, and propose their writes immediately.
 
-        Skip this after slow commands: a blocked client may have disconnected meanwhile, and the event loop
-        must detect that before an element is popped for the client.
+        Does nothing if writes are queued or stalled, or after slow commands: a blocked client may have
+        disconnected meanwhile, and an element popped for it would be lost.
         """
         queue = self._queue
         if (
@@ -275,9 +278,9 @@ class Proposer:
     def make_entry(self, first: PendingBatch | None = None, *, cleanup_count: int = 0) -> EntryId:
         """Build an entry, propose it, and return its id. Check `may_make_entry` first.
 
-        With `first`, the queue's next batch, run commands until the entry is full, possibly in mid-batch.
-        With `cleanup_count`, remove up to that many expired items. With neither, only log the current time.
-        If the commands turn out to need no entry, they are answered, and the last entry's id is returned.
+        If `first`, the batch at the front of the queue, is given, run queued commands until the entry is
+        full. Remove up to `cleanup_count` expired items. With neither, the entry holds only a timestamp.
+        Commands that change nothing may be answered without an entry; the last entry's id is then returned.
         """
         core = self._core
         machine = self._machine
@@ -417,7 +420,7 @@ class Proposer:
     # -- expired data and cluster time ------------------------------------------------------
 
     def request_expiry(self) -> None:
-        """Schedule an iteration, which removes expired data if this node is the leader."""
+        """Schedule the deletion of expired data. It takes place only if this node is the leader."""
         self._is_expiry_wanted = True
         self._wake()
 

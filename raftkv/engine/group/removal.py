@@ -47,7 +47,7 @@ class RemovalBudget:
         return self._owed_count >= CLEANUP_COUNT_MAX * _ROWS_PER_ITEM
 
     def on_written(self, rows_count: int) -> None:
-        """Record that clients wrote `rows_count` rows. If expiry is behind, it must remove as many more."""
+        """If expiry has a backlog, raise its deletion quota by the `rows_count` rows that clients wrote."""
         if self._is_behind:
             self._owed_count += rows_count
 

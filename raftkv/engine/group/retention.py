@@ -139,7 +139,7 @@ class LogRetention:
     def _held_index(self) -> int:
         """Return the highest log index that can be compacted without breaking a backup or snapshot transfer.
 
-        This is the last index if none is in progress. Any that need an already compacted entry are ignored.
+        Transfers that need an already compacted entry are ignored. Without any, return the log's last index.
         """
         index = self._log.last_index
         if (first_held := self.holds.first_held(self._log.first_index)) is not None:
@@ -186,7 +186,7 @@ class Segments:
     """
 
     def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
-        """`size_bytes` is the total size of the existing entries, which are assumed to be equally large."""
+        """Start tracking a log whose entries total `size_bytes`, assuming that they are equally large."""
         self._log = group_log
         count = group_log.last_index + 1 - group_log.first_index
         parts_count = min(count, _SEGMENTS_COUNT)
@@ -201,7 +201,7 @@ class Segments:
         self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
 
     def end_segment(self) -> None:
-        """Add a segment boundary at the end of the log, forget compacted segments, and merge small ones."""
+        """Record the log's last index and size, and drop older records that are compacted or too close."""
         first = self._first_end()
         newest = _End(self._log.last_index, self._log.appended_bytes)
         bytes_min = (newest.offset - first.offset) // _SEGMENTS_COUNT

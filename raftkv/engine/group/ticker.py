@@ -75,7 +75,7 @@ class Ticker:
         self._listeners.append(listener)
 
     def on_input(self) -> None:
-        """Resume regular ticks, ticking immediately if they were paused. Call before handling a request."""
+        """Leave idle mode, running the node's timers now if it was idle. Call before handling a request."""
         self._has_input = True
         if self.is_idle:
             self.tick()

@@ -1,4 +1,4 @@
-"""Limits long pipelines to short time slices while other clients write. `WriteQueue` decides who runs next.
+"""Keeps one client's long pipeline from delaying other clients' writes, by limiting its time per entry.
 
 The state machine may run a whole batch in one step, without checking the clock. This doubles the speed of
 2,000 insertions into one tree, but takes 100 ms, and another client's write has to wait for three such

@@ -60,7 +60,7 @@ class Writes:
         reads: Reads,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` schedules another iteration of the group."""
+        """Create the write tracker. `wake` schedules a pass of the Raft group's main loop."""
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -112,9 +112,9 @@ class Writes:
     ) -> PendingBatch:
         """Queue one client's consecutive commands, either all or none. Return the batch that contains them.
 
-        `sink` gets the outcome of each command exactly once, numbered from `first_seq` on. For
-        `context`, see `SubBatch`. `size_bytes` is the size of the commands. Raises NoSpace, or
-        ProposalDropped if the queue is full.
+        `sink` gets each command's outcome exactly once, numbered from `first_seq`. `context` is an opaque
+        value for the state machine, and `size_bytes` the commands' total size. Raises NoSpace if disk space
+        is low, and ProposalDropped if the queue is full.
         """
         if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
@@ -129,9 +129,9 @@ class Writes:
         return batch
 
     def maybe_make_space(self, *, for_pipeline: bool = False) -> bool:
-        """Release the memory charged to completed batches. Return True if the queue accepts more commands.
+        """Return True if the write queue is below its memory limit, after releasing answered batches.
 
-        `for_pipeline` applies the lower limit for clients that already have pending writes.
+        Set `for_pipeline` for a client that already has pending writes, to apply a stricter limit.
         """
         if not self._queue_bytes_max:
             return False
@@ -212,11 +212,11 @@ class Writes:
     # -- lost entries, and deadlines --------------------------------------------------------
 
     def _recover_lost(self) -> None:
-        """Requeue the in-flight batches from earlier terms, because an entry of a later term was applied.
+        """Requeue the write batches that were lost in a leader change and can no longer be committed.
 
-        A batch that may have brought down its leader is rejected instead, along with all later batches, or it
-        would bring down the next leader too. Writes from disconnected clients are also rejected, because
-        those clients may have retried them on the new leader and written newer values since.
+        A batch that may have hung or crashed the old leader is rejected instead, along with all later
+        batches, to protect the new leader. Writes from disconnected clients are also rejected, because those
+        clients may have reconnected and written newer values since.
         """
         proposed = self._proposer.take_lost(self._applied_term)
         forwarded = self._forwarder.take_lost(self._applied_term)
@@ -253,10 +253,10 @@ class Writes:
     def on_tick(self, *, is_busy: bool) -> None:
         """Fail the writes whose deadline has passed, and resend forwarded batches that may have been lost.
 
-        A long queue is not a failure, so no write times out while other local writes are completing. If only
-        other nodes' writes are being applied, the timeout is up to twice `busy_ms_max`. While the applier
-        `is_busy`, no outcome is reported as unknown. Large writes get extra time for their transfer, but only
-        while there is a leader (a leader without quorum steps down).
+        Deadlines are suspended while other local writes are completing, and extended to twice the
+        `busy_ms_max` setting while only other nodes' writes are. Large writes get extra transfer time if
+        there is a leader. `is_busy` means that committed entries are still being applied, in which case
+        writes that were already proposed or forwarded do not time out.
         """
         core = self._core
         now_ns = self._deadline_clock.now_ns
@@ -278,11 +278,10 @@ class Writes:
         self._forwarder.on_tick()
 
     def _shortening_ns(self) -> int | None:
-        """Return how much earlier queued writes time out while they cannot be sent to a leader.
+        """Return the time to subtract from the deadlines of queued writes while no leader is available.
 
-        Such writes wait for `leader_wait_ms` instead of `request_timeout_ms`. Return None if the normal
-        deadline applies: this node is the leader, has caught up with the leader, or has only just found a new
-        leader.
+        This reduces their timeout from `request_timeout_ms` to `leader_wait_ms`. Return None (normal
+        deadline) if this node is the leader, has caught up with it, or has only just found a new leader.
         """
         core = self._core
         config = self._settings.config
