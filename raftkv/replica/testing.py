@@ -439,7 +439,7 @@ def _content_of(replica: ClusterMember) -> bytes:
 
 
 def _check_equal(contents: dict[object, bytes]) -> None:
-    """Raise AssertionError with the first difference between the states of the replicas."""
+    """Raise AssertionError unless all `contents`, the serialized states keyed by replica, are equal."""
     (first, expected), *others = contents.items()
     for number, content in others:
         if content != expected:

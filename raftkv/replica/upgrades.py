@@ -1,7 +1,7 @@
 """Lets two versions of a user's Structs and dataclasses coexist during a rolling upgrade or after a rollback.
 
-`UnknownMembers` keeps a version from dropping members that only the other one declares. `fingerprint`
-recognizes the retry of a `once` call, even if another version sends it.
+`UnknownMembers` keeps one version from dropping attributes that only the other declares. `fingerprint`
+recognizes the retry of an idempotent (`once`) call, even if another version sends it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _COLLECTIONS: Final = frozenset((list, tuple, dict, set, frozenset))
 
 @dataclasses.dataclass(slots=True)
 class _Decoded:
-    """A decoded object, plus the stored attributes that were skipped because its class lacks them."""
+    """A decoded object, plus any stored attributes that this version of its class does not declare."""
 
     value: object
     #: Only the children whose re-encoding differs from the original bytes.
@@ -80,7 +80,7 @@ class UnknownMembers:
         self._new_classes: set[type] = set()
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
-        """Save the attributes that were skipped when `data` was decoded into `value`, for `encode`.
+        """Save the attributes in `data` that its decoded form `value` omits, so `encode` can restore them.
 
         `row_key` is where the value is stored. It is None for call arguments and during read-only calls.
         """
@@ -102,7 +102,7 @@ class UnknownMembers:
             self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
-        """Record that a row was deleted so that its next value does not inherit undeclared attributes."""
+        """Record a row's deletion so that a new value at `row_key` inherits no attributes from the old."""
         self._by_row.pop(row_key, None)
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
@@ -142,8 +142,8 @@ class UnknownMembers:
     def _note_existing(self, values: Iterable[object], copied: frozenset[type]) -> None:
         """Mark `values` and their nested objects as loaded from storage, rather than created by the command.
 
-        Instances of the classes in `copied`, or of related classes, are not marked, because the command may
-        already have inserted new ones.
+        `copied` lists the classes whose objects the command may already have copied into `values`. Objects
+        of these or related classes are not marked, because they may be new.
         """
         for value in filter(self._may_be_affected, values):
             kind: type = type(value)
@@ -153,7 +153,7 @@ class UnknownMembers:
                 self._note_existing([*_children_of(value).values(), *_keys_of(value)], copied)
 
     def _may_be_affected(self, value: Any) -> bool:
-        """True if `value` may be or contain an object of a class for which decoding skipped attributes."""
+        """True if `value` may be, or contain, a copy of an object that has undeclared stored attributes."""
         kinds: set[type] = {type(value)}
         if kinds <= _COLLECTIONS and not kinds <= self.affected:
             kinds = set(map(type, [*value, *value.values()] if isinstance(value, dict) else value))
@@ -194,10 +194,10 @@ class UnknownMembers:
         return _join(parts | {label: part for label, part in origin.unknown.items() if label not in parts})
 
     def _origin_of_new(self, value: object, replaced: _Decoded | None) -> _Decoded:
-        """Decide whether the newly created `value` inherits the undeclared attributes of `replaced`.
+        """Return `replaced` if the new object `value` inherits its undeclared attributes, else a placeholder.
 
-        `replaced` is the stored object that it overwrites, if any. Return `replaced` if so, and otherwise an
-        empty placeholder. The decision is recorded for `check_stored`.
+        `replaced` is the stored object that `value` overwrites, if any. The decision is recorded so that
+        `check_stored` can verify it.
         """
         kind = type(value)
         self._new_classes.add(kind)
@@ -213,7 +213,7 @@ class UnknownMembers:
         return _NOTHING
 
     def check_stored(self) -> None:
-        """Raise TypeError if the command may have lost or duplicated attributes of another code version."""
+        """Raise TypeError if the command may drop or duplicate attributes declared only by other versions."""
         for key, decoded in self._by_id.items():
             if decoded.unknown or decoded.frozen:
                 owners_count = (key in self._stored_ids) + (key in self._inherited_ids)
@@ -231,7 +231,7 @@ def _would_drop(decoded: _Decoded) -> TypeError:
 
 
 def type_parts(kind: Any) -> list[Any]:
-    """Return the `msgspec.inspect` description of an annotation, followed by all its nested parts."""
+    """Return the `msgspec.inspect` tree of the annotation `kind` as a flat list of nodes, root first."""
     parts: list[Any] = [inspect.type_info(kind)]
     seen: set[int] = set()  # types may refer to themselves
     for part in parts:

@@ -60,16 +60,16 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP HEALTH cluster name [failure]  ->  OK
         RAFT BACKUP MARK cluster                   ->  the index of a new entry without changes
 
-    A node holds one backup at a time, and removes it after 90 s without a read, or on the next BEGIN if its
-    client has disconnected. A node without a leader rejects BEGIN, because it may have been removed from the
-    cluster long ago. A follower first catches up so that the backup includes all acknowledged writes. STALE
-    skips both precautions. COMPLETE reports that the client verified and stored the backup, which updates the
+    A node holds one backup at a time. The backup is removed after 90 s without a READ, or on the next BEGIN
+    if its client has disconnected. A node without a leader rejects BEGIN, because the node may no longer be a
+    member. A follower first catches up so that the backup includes all acknowledged writes. STALE skips both
+    precautions. END COMPLETE reports that the client verified and stored the backup, which updates the
     metrics. DISCARD means that the files were intact but not kept. With neither, the node verifies its files.
 
-    HOLD retains the log from index `first`; see `LogHolds`. With `time`, it also reports that the archive
-    ends at that entry, with that timestamp. MARK makes an idle leader log the current time. `cluster` is the
-    expected cluster id, because another cluster may have taken over the address. HEALTH sets or clears the
-    backup failure that is shown in the status and the metrics.
+    HOLD keeps the log from being compacted past index `first`. With `time`, it also reports that the archived
+    log ends at that entry, with that timestamp. MARK makes an idle leader append an entry with the current
+    time. HEALTH sets or clears the backup failure that is shown in the status and the metrics. `cluster` is
+    the expected cluster id, because another cluster may have taken over the address.
     """
     backups = probe.backups
     word = args[2].lower()

@@ -49,7 +49,7 @@ _decode_mirror: Final = msgpack.Decoder(tuple[bytes, bytes]).decode
 def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[int, int]:
     """Check every row of the RocksDB at `path`, and add each problem to `findings`.
 
-    Return the number of keys by physical database, or {} if the rows can't be read to the end.
+    Return the key count for each on-disk database number, or {} if a storage error ends the scan.
     """
     try:
         with closed_state(path) as database:

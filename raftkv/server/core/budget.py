@@ -62,7 +62,7 @@ _Pool = Literal["small", "large", "anonymous"]
 
 @dataclass(slots=True)
 class Usage:
-    """A measurement of one client's memory usage and progress."""
+    """A measurement of one client: its memory usage, its network traffic, and whether it is waiting."""
 
     #: Memory used by requests that have not finished, including partial results and granted input.
     request_bytes: int
@@ -84,10 +84,10 @@ class Holder(Protocol):
     """The interface through which the budget measures a client and reclaims its memory."""
 
     def measure(self) -> Usage:
-        """Return the client's current memory and progress."""
+        """Return the client's current memory usage and the number of bytes that it has transferred."""
 
     def release_memory(self, *, must_close: bool) -> None:
-        """Free at least half of the client's memory now, by failing its requests or disconnecting it."""
+        """Free at least half of the client's memory, disconnecting it if necessary or if `must_close`."""
 
 
 @dataclass(slots=True)
@@ -222,9 +222,9 @@ class MemoryBudget:
         return account.input_wait is None
 
     def maybe_grant_reply(self, client_id: int, size_bytes: int, resume: Callable[[], None] | None) -> bool:
-        """Request memory for a reply. Return True if granted now, or else call `resume` when granted.
+        """Request `size_bytes` of memory for a client's reply. Return True if it is granted immediately.
 
-        The memory then stays reserved until `end_reservation` is called.
+        Otherwise `resume`, if given, is called once the memory has been reserved; see `end_reservation`.
         """
         account = self._measure(client_id)
         has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
@@ -247,8 +247,8 @@ class MemoryBudget:
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
         """True if the client `account` can be granted `size_bytes` of additional memory now.
 
-        Only the client with the oldest request may use the budget's reserve. Pass it as `oldest` if it is
-        known, to save a search.
+        Part of the budget is reserved for the client with the oldest request. Pass that client as `oldest`
+        if it is known, to save a search.
         """
         total_bytes = account.size_bytes + size_bytes
         if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self._share_bytes:
@@ -261,9 +261,9 @@ class MemoryBudget:
         return has_space and account is (oldest or self._find_oldest(account))
 
     def _has_space_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
-        """True if `size_bytes` more fit in the shared memory plus the reserve for the oldest request.
+        """True if the budget, including the part reserved for the oldest request, has `size_bytes` free.
 
-        `pool_bytes` gives the bytes in use by clients with "small" and with "large" buffers.
+        `pool_bytes` gives the total memory in use for each size class of clients, "small" and "large".
         """
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
@@ -271,9 +271,9 @@ class MemoryBudget:
     def _find_oldest(self, asking: _Account) -> _Account:
         """Return the one client that may use the memory reserved for the oldest unfinished request.
 
-        This is the oldest client that needs more memory, or soon may. `asking` is the client that is
-        requesting memory now, and is always a candidate. If the oldest client is queued behind slow reads
-        such as KEYS, the oldest of those readers is chosen instead, to avoid a deadlock.
+        The candidates are `asking`, which is requesting memory now, and all clients that are waiting for
+        memory or may soon need more. The oldest candidate wins. If it is queued behind slow reads such as
+        KEYS, the oldest candidate that is running such a read wins instead, to avoid a deadlock.
         """
         silent_ns = self._clock.now_ns - _SILENCE_NS
         queued = None
@@ -299,7 +299,7 @@ class MemoryBudget:
             account.has_borrowed |= account.pool == "large" and self._pool_bytes["large"] > self._share_bytes
 
     def on_tick(self) -> None:
-        """Measure the clients that hold memory, grant the pending requests that fit, and resolve stalls."""
+        """Measure memory usage, grant memory to waiting clients, and reclaim it from stalled clients."""
         self._replied_bytes = 0
         now_ns = self._clock.now_ns
         if not self._accounts:
@@ -393,7 +393,7 @@ class MemoryBudget:
             self._drop_if_empty(self._measure(client_id))
 
     def _measure(self, client_id: int) -> _Account:
-        """Update and return a client's account, creating it if necessary."""
+        """Measure a client's memory usage, and return its updated or newly created accounting record."""
         now_ns = self._clock.now_ns
         usage = self._holders[client_id].measure()
         transferred_bytes = usage.transferred_bytes
@@ -419,7 +419,7 @@ class MemoryBudget:
         return account
 
     def _book(self, account: _Account, size_bytes: int, *, is_grant: bool = False) -> None:
-        """Record that a client now holds `size_bytes`, and classify it as small, large or anonymous.
+        """Record that a client now uses `size_bytes`, in the pool of small, large or unauthenticated clients.
 
         `is_grant` is True if the size includes newly granted memory, and False if it was only measured.
         """
@@ -501,15 +501,15 @@ class MemoryBudget:
     def _rank_for_eviction(account: _Account) -> tuple[bool, bool, int]:
         """Return a sort key for choosing which client to disconnect (redis maxmemory-clients).
 
-        The highest key goes first. Larger clients rank higher, and CLIENT NO-EVICT lowers the rank.
+        The client with the highest key goes first. The key is (uses over 4 kB, NO-EVICT is off, bytes used).
         """
         return account.size_bytes > UNCOUNTED_BYTES_MAX, account.usage.is_evictable, account.size_bytes
 
     def _rank_by_overdraft(self, account: _Account) -> tuple[bool, bool, int]:
         """Return a sort key for choosing whose memory to reclaim. The highest key goes first.
 
-        Large clients that have stopped sending or reading rank highest. The others rank by how much memory
-        they hold beyond what was granted.
+        Clients that hold large buffers but have stopped sending or reading rank highest. Other clients rank
+        by how much more memory they use than they were granted.
         """
         if account.wait is None and account.pool == "large" and self._is_stalled(account):
             return True, account.usage.is_evictable, account.size_bytes

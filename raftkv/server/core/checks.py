@@ -1,8 +1,8 @@
 """Decides whether a command may run, based on its slot, free disk space, import mode and `maxmemory`.
 
-The checks use the state that the command would run on: the uncommitted state for a write, and the stored
-state for a read once it is confirmed. Checking on arrival would not be enough, because the slot may be
-released in the meantime.
+The checks run just before the command, on the same data: including uncommitted changes for a write, and only
+committed data for a read. Checking on arrival would not be enough, because the slot may migrate to another
+shard in the meantime.
 
 Start with `Checks.refusal`. A plain read needs only `shard_refusal`, because the other checks concern writes.
 """
@@ -153,7 +153,7 @@ def is_refused_in_import(spec: CommandSpec) -> bool:
 
 
 def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    """True if a request is rejected as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
+    """True if a request gets -OOM before it starts while `maxmemory` is exceeded (redis getCommandFlags)."""
     if spec.declared_flags is None:
         return spec.adds_data
     flags = spec.declared_flags(keyspace, args)

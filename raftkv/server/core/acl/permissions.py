@@ -81,7 +81,7 @@ class Patterns:
         self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
     def match_all(self, names: list[bytes]) -> bool:
-        """True if every name matches. Matching them joined by newlines is three times as fast as a loop."""
+        """True if each key or channel in `names` matches a pattern. Joins the names to match them faster."""
         if len(names) == 1:
             if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
                 return True
@@ -114,9 +114,9 @@ class Patterns:
 
 @dataclass(slots=True)
 class Shortcut:
-    """A cached, fast ACL check for one command: a request is allowed if all its keys or channels match.
+    """A cached ACL check for one command, which allows a request if `patterns` match all keys or channels.
 
-    If they do not, the full check `User.denial` decides.
+    Any other request needs the full check, `User.denial`.
     """
 
     #: Returns the keys or channels of a request.
@@ -184,7 +184,7 @@ class Permit:
         return len(args) > 1 and len(args[1]) <= max(map(len, allowed)) and args[1].lower() in allowed
 
     def keys_for(self, flags: tuple[str, ...]) -> Patterns:
-        """Return the selector's key patterns that grant the access that a key spec's `flags` need."""
+        """Return the selector's key patterns that allow the reads or writes described by key spec `flags`."""
         is_write = "update" in flags or "insert" in flags or "delete" in flags
         needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
         if needed not in self._keys:
@@ -263,9 +263,9 @@ class User(Struct, array_like=True, dict=True):
 
     @cached_property
     def shortcuts(self) -> dict[bytes, Shortcut]:
-        """The cached fast checks of keys or channels, by command name.
+        """A cache of the key or channel patterns that the user may use with each command, by command name.
 
-        `denial` adds them, based on the selector that most recently allowed the command.
+        The `denial` method fills the cache from the ACL selector that most recently allowed the command.
         """
         return {}
 

@@ -60,7 +60,7 @@ def digest_of(password: bytes) -> bytes:
 
 
 def count_rules(words: list[bytes]) -> int:
-    """Return the number of rules, including empty ones and those inside a selector."""
+    """Count the rules in the ACL SETUSER arguments `words`, including empty rules and rules in selectors."""
     return sum([len(word.split()) or 1 for word in words])
 
 

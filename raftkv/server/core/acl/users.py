@@ -133,7 +133,10 @@ class Users:
         return None if name is None else self.by_acl_version.get(acl_version) or _read_user(keyspace, name)
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
-        """Add a denial to ACL LOG, or increment the count of a recent identical entry."""
+        """Add a denial for the user `name` to ACL LOG, or increment the count of a recent identical entry.
+
+        `context` is b"toplevel", b"multi" or b"lua". `client` is the connection's CLIENT LIST line.
+        """
         self.denials[denial.reason] += 1
         facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
         for entry in islice(self.log_entries, 10):

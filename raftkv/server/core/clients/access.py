@@ -76,7 +76,7 @@ def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list
 
 
 def check_queued(session: Session, queued: Queued, position: int) -> None:
-    """At EXEC, replace a queued command with an error if it is forbidden."""
+    """At EXEC, replace the queued command at `position` with an error if the user's ACL forbids it."""
     spec, args = queued.requests[position]
     if refusal := late_refusal(session, queued, spec, args):
         queued.requests[position] = as_queued(spec, refusal)
@@ -95,9 +95,9 @@ def runs_without_users(spec: CommandSpec) -> bool:
 def must_wait_for_users(session: Session, spec: CommandSpec) -> bool:
     """True if a node-local command must wait, because this node just started and its ACL may be stale.
 
-    Until the node has caught up, pub/sub commands wait. Administrative commands wait only if the client is
-    remote and has no password, or if the node is corrupt. On a new node that has never received the ACL
-    users, nearly all commands wait.
+    Until the node has caught up with the leader, pub/sub commands wait. Administrative commands wait only if
+    a remote client's ACL user needs no password, or if the node's data is corrupt. On a new node that has
+    never received the ACL users, nearly all commands wait.
     """
     # Most administrative commands pass, because operators need them most when there is no leader. Reads and
     # writes need no such check. They wait until the node has caught up, and by then `adopt_users` has closed
@@ -147,7 +147,7 @@ class UnconfirmedLogins:
         return session.client_id in self._asked or session.client_id in self._newer
 
     def add(self, session: Session) -> None:
-        """Record that a client's login was checked against a possibly stale ACL, and start to catch up.
+        """Record that a login was checked against a possibly stale ACL, and catch up with the leader's log.
 
         Does nothing on the active leader, whose ACL is always current.
         """
@@ -162,7 +162,7 @@ class UnconfirmedLogins:
         self._newer.discard(client_id)
 
     def _confirm(self) -> None:
-        """Mark the logins that preceded this node's last catch-up with the leader as confirmed.
+        """Stop tracking the logins that preceded the last catch-up with the leader: they have proved valid.
 
         If more clients have authenticated since, start another catch-up, which calls this method again.
         """

@@ -76,7 +76,7 @@ class Audit:
 
 
 def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
-    """Yield the arguments with secrets redacted. The command has accepted them, so they are well-formed."""
+    """Yield the arguments `args` of the command `spec`, with secrets redacted. `args` must be valid."""
     for position, arg in enumerate(args):
         if spec.name == b"config|set":
             is_secret = position % 2 == 1 and _text(args[position - 1]).lower() in SECRET_NAMES

@@ -40,7 +40,7 @@ class Wanted(Protocol):
     """
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
-        """Return how many of the clients waiting for this kind of data at `key` could be answered now."""
+        """Return how many blocked clients the data at `key` could satisfy now, such as a list's length."""
 
 
 #: Identifies a queue: the database, the key, and the kind of data awaited.
@@ -168,7 +168,7 @@ class BlockedKeys:
         return self._group.clock.now_ns() + (self._earliest_ms - self._group.now_ms()) * 1_000_000
 
     def on_tick(self) -> None:
-        """Check the queues whose timers have expired."""
+        """Recheck the streams in which a pending entry may now be idle long enough for XREADGROUP CLAIM."""
         if not self._timers_ms or (now_ms := self._group.now_ms()) < self._earliest_ms:
             return
         for name in [name for name, due_ms in self._timers_ms.items() if due_ms <= now_ms]:

@@ -37,7 +37,7 @@ _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, PERMISSI
 async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
     """Run BLPOP or a similar command: wait until a key has an element, then pop it.
 
-    Raises CommandError for invalid arguments, a key of the wrong type, a redirect or an unconfirmed read.
+    Raises CommandError for invalid arguments, a key of the wrong type, a redirect or a cluster outage.
     """
     pop = read_pop(args)
     task.redirect(pop.keys[0], is_write=True)
@@ -66,7 +66,7 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
-        """Replace each `$` and `+` with an id so that later attempts return what was added since."""
+        """Resolve XREAD's `$` and `+` to fixed ids so that retries see the entries added while blocked."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
         args[-len(ids) :] = map(format_id, ids)
         kinds[:] = map(EntriesAfter, ids)
@@ -103,8 +103,9 @@ async def _wait(
 ) -> Reply:
     """Block the client on the `wanted` keys, and call `attempt` whenever one of them may have data.
 
-    Return the first reply that is not empty, or NULL_ARRAY after `timeout_ms` (0: no limit). `rest` are the
-    request's other arguments, whose memory is counted. `claims` is True for XREADGROUP with CLAIM.
+    Return the first non-empty reply, or NULL_ARRAY after `timeout_ms` (0: no limit). `rest` are the request's
+    non-key arguments, for memory accounting. `is_write` is False for XREAD, and `claims` is True for
+    XREADGROUP with CLAIM.
     """
     context = task.context
     session = task.session
@@ -176,7 +177,7 @@ def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool
 
 
 async def _try_pop(task: Task, pop: BlockingPop, args: list[bytes]) -> Reply:
-    """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
+    """Try a blocking pop once, as a write. Return its reply, or NULL_ARRAY if there was nothing to pop."""
     find = task.context.executor.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
     reply = await _try_write(task, pop.request(args, keys)) if keys else None

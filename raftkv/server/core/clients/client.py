@@ -7,8 +7,8 @@ batch is handled depends on whether earlier replies are still pending:
     next batch         no reply is pending                  replies are pending
     ---------------    ---------------------------------    ---------------------------------------------
     a write            is queued for the leader             is queued for the leader
-    a read             runs when the state may be read,     is queued too if more requests follow, up to
-                       usually later in this iteration      64 times; else it waits for all replies
+    a read             runs once leadership is confirmed,   is queued too if more requests follow, up to
+                       usually in the same loop iteration   64 reads; else it waits for all replies
     PUBLISH            runs immediately                     is queued too, if a write is pending
     a local command    runs immediately                     waits for all replies
     a compound one     see `compound`: MULTI, WATCH and EXEC, scripts and blocking pops
@@ -24,7 +24,7 @@ compound commands and tasks just return a `Wait`.
     NODE      this node, which has no leader, is busy with other work, or runs a `Task` for the client
     BLOCKED   the end of a blocking command such as BLPOP or WAIT, or of CLIENT PAUSE
 
-For fairness, batches run in time slices, and a client yields between slices if the tick is overdue.
+For fairness, batches run in time slices. A client yields between slices if the node's timer is overdue.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ class Client:
                 self._block(wait)
 
     async def _log_in_caught_up(self) -> Reply:
-        """Catch up with the leader, then repeat a new client's automatic login with the current ACL users."""
+        """Catch up with the leader's ACL, then redo a new client's login by certificate or as `default`."""
         await self._catch_up()
         # The login on connecting may have used stale users. `log_out` resets the session to the user of
         # its certificate, or to `default`, and leaves it authenticated only if that user needs no password
@@ -290,7 +290,7 @@ class Client:
 
     @property
     def is_idle(self) -> bool:
-        """True if nothing is left to run or to answer."""
+        """True if the client is not blocked, and has no requests left to run and no pending replies."""
         queue = self.request_queue
         has_input = self._is_running or queue.backlog or queue.unparsed or queue.parser.error
         has_work = has_input and not self.session.is_closing
@@ -476,8 +476,8 @@ class Client:
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
         """Start a batch of requests while CLIENT PAUSE, MONITOR or CLIENT TRACKING is active.
 
-        Return how many requests have started. `slice_count` is the number of requests in `batch`, plus the
-        pipelined requests that are about to start after it.
+        Return the number of requests started. `slice_count` exceeds `len(batch)` if more pipelined requests
+        follow the batch.
         """
         context = self._context
         session = self.session
@@ -552,7 +552,8 @@ class Client:
     def resolve(self, first_seq: int, replies: Sequence[Reply], has_run: bool = True) -> None:
         """Accept the replies to the requests starting at sequence number `first_seq`, and send them in order.
 
-        Resume the client if it was waiting for them. `has_run` is False for rejections and timeouts.
+        Resume the client if it was waiting for them. `has_run` is False if the requests were rejected or
+        timed out, in which case a later WAIT ignores them.
         """
         if self._connection.is_lost:
             return
@@ -578,9 +579,9 @@ class Client:
             self.resume()
 
     def _has_nothing_to_resume(self) -> bool:
-        """True if the client has no buffered input, does not use CLIENT TRACKING, and has output space.
+        """True if the client can be unblocked without the cost of calling `resume`.
 
-        It can then be unblocked without the cost of calling `resume`.
+        This requires an empty input buffer, an output buffer that is not full, and CLIENT TRACKING off.
         """
         queue = self.request_queue
         has_input = queue.backlog or queue.unparsed or queue.parser.error
@@ -645,7 +646,7 @@ class Client:
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Started:
         """Run a command that needs only this node (route LOCAL), unless it has to wait first.
 
-        Return the number of started requests, 0 or 1, and what the client has to wait for, if anything.
+        Return (1 if the command started or else 0, the condition to block the client on or None).
         """
         session = self.session
         replies = self.replies
@@ -693,7 +694,8 @@ class Client:
     def _count_published(self, args: list[bytes]) -> Wait | None:
         """Count the bytes of a PUBLISH whose reply is pending, in order to slow down fast publishers.
 
-        After each `_PUBLISHED_BYTES_MAX`, return a `Wait` for the pending replies. Otherwise return None.
+        Each time the total exceeds `_PUBLISHED_BYTES_MAX`, reset it and return a `Wait` that blocks the
+        client until its pending replies arrive. Otherwise return None.
         """
         self._published_bytes += memory_of(args)
         if self._published_bytes > _PUBLISHED_BYTES_MAX and self.replies.pending:
@@ -716,9 +718,9 @@ class Client:
         return not must_wait or self._timer.has_waited(self._context.config.leader_wait_ms)
 
     def _can_catch_up(self) -> bool:
-        """True if a request can afford to wait until this follower has applied the leader's committed log.
+        """True if this node is a follower that can quickly catch up with the leader before running a request.
 
-        The follower must not lag far behind, and the client must not be waiting for the cluster already.
+        False if the node lags far behind, or if the client is already waiting, for example for a leader.
         """
         context = self._context
         is_following = context.group.reads.keeps_up and context.other_leader() is not None

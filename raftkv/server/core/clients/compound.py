@@ -1,8 +1,7 @@
 """Starts the compound commands, which can't be routed as a read or a write by their name alone.
 
-Their arguments or the client's state decide whether they are a read, a write, or a `Task` of several steps.
-They are scripts, blocking commands, commands with the STORE option, MULTI, WATCH and EXEC, and the
-LOCAL commands that change replicated data.
+These are scripts, blocking commands, commands with a STORE option, MULTI, WATCH, EXEC, and ACL and CONFIG
+changes. Depending on its arguments and the client's state, each runs as a read, a write or a `Task`.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ class CompoundCommands:
         """Start the first of `requests`, whose command is `spec`.
 
         Consecutive script calls that may write, with the same command and argument count, can start together.
-        Return how many requests have started, and what the client has to wait for, if anything.
+        Return (number of requests started, the condition to block the client on or None).
         """
         args = requests[0]
         queued = self._session.queued
@@ -106,7 +105,7 @@ class CompoundCommands:
         return lag or reply
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Start XREAD or XREADGROUP. With BLOCK, the command runs as a task."""
+        """Start XREAD or XREADGROUP: as a `Task` if it has BLOCK, otherwise as a plain read or write."""
         try:
             read = parse_stream_read(args)
         except CommandError as refused:
@@ -121,7 +120,7 @@ class CompoundCommands:
         return self._router.write((spec,), [args], size_of([args]))
 
     def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> Started:
-        """Start a command such as SORT: as a write with STORE, else as its read-only variant `read_form`."""
+        """Start a command such as SORT: as a write if it has a STORE option, else as the read `read_form`."""
         may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
             if self._replies.pending:  # in the write queue it would count as a write
@@ -132,7 +131,10 @@ class CompoundCommands:
     # -- scripts ----------------------------------------------------------------------------
 
     def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
-        """Submit the leading script calls with the same command and argument count as one batch of writes."""
+        """Submit the first script call in `requests` as a write, batched with similar calls that follow it.
+
+        The batch ends at the first request with a different command name or argument count.
+        """
         name = requests[0][0]
         args_count = len(requests[0])
         commands = []

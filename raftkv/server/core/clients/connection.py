@@ -78,10 +78,11 @@ class Connection(asyncio.Protocol):
         on_lost: Callable[[Connection], None],
         on_overdue: Callable[[], None],
     ) -> None:
-        """Create a connection. The callbacks let the listener enforce limits across all clients.
+        """Create a connection. `is_standalone` and `sentinel` identify the kind of port that accepted it.
 
+        With `hides_outages`, a cluster outage closes the connection instead of causing an error reply.
         `on_made` registers the connection, and returns False if there are too many. `on_lost` unregisters it.
-        `on_overdue` is called when input arrives while the node's tick is overdue.
+        `on_overdue` is called when input arrives while the node's periodic timer is overdue.
         """
         self.client_id = client_id
         self.state = ConnectionState()
@@ -381,7 +382,7 @@ class Connection(asyncio.Protocol):
             self.kill()
 
     def _count_taken(self, transport: asyncio.Transport) -> int:
-        """Return roughly how many reply bytes the client has received, to detect whether it still reads."""
+        """Estimate the total reply bytes that the client has received. Used to detect stalled readers."""
         unsent_bytes = transport.get_write_buffer_size()
         taken_bytes = self._output_bytes - unsent_bytes
         if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
@@ -397,7 +398,7 @@ class Connection(asyncio.Protocol):
     # -- flow control -----------------------------------------------------------------------
 
     def write(self, data: bytes | None) -> None:
-        """Write encoded replies to the socket, and close the connection after its last reply.
+        """Write encoded replies to the socket. If the connection is closing and none are pending, close it.
 
         If `data` is None, only enforce the buffer limits, and pause, resume or close the connection.
         """
@@ -572,7 +573,7 @@ class Connection(asyncio.Protocol):
         )
 
     def release_memory(self, *, must_close: bool) -> None:
-        """Free at least half of this client's memory, disconnecting it as a last resort."""
+        """Free at least half of the client's memory, disconnecting it if necessary or if `must_close`."""
         usage = self.measure()
         half_bytes = (usage.request_bytes + usage.reply_bytes) // 2
         queue = self.request_queue
@@ -643,7 +644,7 @@ class Connection(asyncio.Protocol):
             state.output_bytes += transport.get_write_buffer_size()
 
     def set_awaits_tick(self, awaits_tick: bool) -> None:
-        """Pause socket reads so that the node's overdue timer tick can run, or resume them if False."""
+        """Pause (True) or resume (False) socket reads. Pausing lets the node's overdue timer run."""
         self.awaits_tick = awaits_tick
         self.throttle()
 

@@ -60,7 +60,7 @@ _MONITORS_MAX: Final = 16
 def run_for_script(
     node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
 ) -> Reply:
-    """Run a LOCAL command that describes this node, such as INFO, for a script. Raises CommandError."""
+    """Return the reply to a script's node-local command, such as INFO. Raises CommandError if it fails."""
     outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone, is_script=True), args)
     assert not isinstance(outcome, Suspended | LateReply), f"{spec.name!r} waits"
     return outcome.run() if isinstance(outcome, Sliced) else outcome
@@ -208,9 +208,9 @@ class ServerContext:
         counts[kind if has_counter else "ERR"] += 1
 
     def run_local(self, spec: CommandSpec, session: Session, args: list[bytes]) -> HandlerResult:
-        """Run the handler of a command that needs only this node, and count and time the call.
+        """Run the handler of a node-local command, and update the command statistics.
 
-        Return the handler's result. Its exceptions become error replies.
+        Return the handler's result, or an error reply if the handler raises an exception.
         """
         if session.is_standalone and spec.is_cluster_only:
             return NO_CLUSTER
@@ -239,7 +239,7 @@ class ServerContext:
         return outcome
 
     def count_rejected(self, args: list[bytes]) -> None:
-        """Count a request that is rejected before it runs, if its command is known."""
+        """Increment the `rejected_calls` statistic for the command in `args`, if the command exists."""
         if (spec := self.table.find(args)) is not None:
             self.counts.rejected[spec.name] += 1
 
@@ -333,7 +333,7 @@ class ServerContext:
         return Error(f"{refusal.text}; the standalone port {port} has no such limit")
 
     def takes_writes(self, *, forwards: bool) -> bool:
-        """True if this node can propose writes as the leader, or, with `forwards`, forward them to it."""
+        """True if this node accepts writes: as the leader or, if `forwards`, by forwarding to the leader."""
         group = self.group
         return group.is_serving or (forwards and group.reads.keeps_up and self.other_leader() is not None)
 
@@ -400,7 +400,7 @@ class ServerContext:
         return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
-        """Resume the clients whose wait is over, followed by the clients that yielded with `defer`."""
+        """Resume blocked clients whose conditions now hold, then clients that yielded their time slice."""
         # A resumed client can disconnect others, so the loops check that each client is still there.
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:

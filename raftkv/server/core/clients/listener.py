@@ -115,16 +115,19 @@ class Clients:
         sentinel: SentinelView | None = None,
         current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
-        """Accept clients on a port, as a cluster node, a standalone Redis or a Sentinel."""
+        """Accept clients on `bound`, acting as Redis Cluster unless `is_standalone` or `sentinel` is set.
+
+        `current_context` returns the TLS context for a new connection, or None for plaintext.
+        """
         factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
         self._listeners.append(bound.listen(factory, current_context, limits))
 
     async def drain(self) -> None:
-        """Stop accepting and starting requests, and close each connection after its last reply.
+        """Stop accepting connections and starting requests, and close each connection after its last reply.
 
-        Closing a socket while input arrives causes a reset, which can destroy replies, so a connection stays
-        open until its replies are sent, and its client is quiet or has had time to read them.
+        Closing a socket while input arrives causes a TCP reset, which can destroy unread replies. Each
+        connection therefore stays open until its client stops sending or a grace period ends.
         """
         while self._listeners:
             await self._listeners.pop().close()
@@ -154,7 +157,7 @@ class Clients:
         await asyncio.sleep(0)  # the transports call `connection_lost`
 
     def connect(self, transport: asyncio.Transport) -> Connection:
-        """Create a standalone connection for an HTTP request. It is exempt from `clients_max`."""
+        """Create a connection in non-cluster mode for an HTTP request. It is exempt from `clients_max`."""
         connection = Connection(
             self.context,
             next(self._ids),
@@ -218,9 +221,9 @@ class Clients:
             connection.limit_read_size(self._read_buffer)
 
     def _maybe_measure_all(self) -> None:
-        """Make the budget measure all clients if there has been enough traffic since the last measurement.
+        """Remeasure every client's memory usage if there was enough traffic since the last measurement.
 
-        Connections report only large growth of their buffers, but small growth of many clients adds up.
+        Connections report only large increases to the memory budget, but many small increases add up.
         """
         context = self.context
         total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
@@ -288,7 +291,7 @@ class Clients:
         return NOW_NS if self._paused else self.context.tick_due_ns
 
     def on_tick(self) -> None:
-        """Check timeouts and node availability, and resume waiting requests."""
+        """Do the periodic work: detect outages, resume waiting clients, and close slow or idle clients."""
         context = self.context
         self._resume_reading()
         if context.maybe_change_availability():
@@ -350,7 +353,7 @@ _OPENING_BACKLOGS: Final = 3
 
 
 def client_capacity(wanted: int) -> int:
-    """Raise the open file limit as far as needed. Return how many of the `wanted` clients it allows."""
+    """Raise the open file limit for `wanted` clients. Return how many of them fit in the resulting limit."""
     raise_open_files_limit(AMPLE_OPEN_FILES)
     reserved = _RESERVED_FILES + open_tables_max()
     needed = wanted + reserved + _OPENING_BACKLOGS * BACKLOG_MAX

@@ -117,7 +117,7 @@ class Lookup:
     def end(self) -> None:
         """Break reference cycles when the connection is closed.
 
-        The garbage collector never frees old cycles; see `_GC_THRESHOLDS` in `server.main`.
+        Full garbage collections are effectively disabled, so long-lived cycles would leak.
         """
         self.resolve = self._table.resolve
         self.known = self._table.known
@@ -149,9 +149,9 @@ class Lookup:
         return self._unless_loading(self._resolve_allowed(args))
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
-        """Return `spec`, or raise -LOADING if it is PING or a data command and the node is unavailable.
+        """Return `spec`. While the node is unavailable, raise -LOADING for PING and data commands instead.
 
-        Other commands still pass, because operators need them during an outage.
+        Other commands are allowed, because operators need them during an outage.
         """
         needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
         if self._session.connection.is_loading and needs_data:

@@ -89,7 +89,7 @@ class Multi:
     async def watch(self, keys: list[bytes]) -> Reply:
         """Run WATCH: record the state of `keys` in a linearizable read.
 
-        Raises CommandError for a redirect, for too many watched keys, or if the read is not confirmed.
+        Raises CommandError for a redirect, too many watched keys or a cluster outage.
         """
         self._task.redirect(keys[0], is_write=False)
         watch = self._session.begin_watch(self._context.executor.listeners)
@@ -180,7 +180,7 @@ class Multi:
     def submit(self, spec: CommandSpec, queued: Queued) -> Started:
         """Submit the queued transaction as one write, without waiting for earlier replies.
 
-        Return (number of requests started, what to wait for or None). The number is 1 if EXEC has started.
+        Return (1 if EXEC started or else 0, the condition to block the client on or None).
         """
         command = self._transaction_of(queued).command(queued.key)
         count, wait = self._router.write((spec,), [command], size_of([command]))

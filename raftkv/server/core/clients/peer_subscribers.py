@@ -126,7 +126,7 @@ class PeerSubscribers:
             self._report(peer, self._sent.setdefault(peer, _Sent(self._clock.wall_us())))
 
     def _report(self, peer: int, sent: _Sent) -> None:
-        """Send a peer the next pending changes, provided that it has acknowledged the previous report."""
+        """Send `peer` a batch of changed subscriber counts, unless the previous batch is unacknowledged."""
         is_first = sent.unreported is None
         if sent.awaits_receipt or not (is_first or sent.unreported):
             return

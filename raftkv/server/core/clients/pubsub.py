@@ -5,9 +5,9 @@
                                                  --> the nodes of other shards; see `sharding.publisher`
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
-message: if delivery relied on `peer_subscribers`, it could miss a subscription that was just confirmed.
+message, because a node's view of its peers' subscribers may not include the latest subscriptions.
 
-The messages of scripts, and of a PUBLISH behind pending writes, get here once their log entry is stored.
+If PUBLISH runs in a script or is pipelined after a write, its message is sent once the log entry is applied.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
 
 @dataclass(slots=True)
 class _PendingBroadcast:
-    """The replies to PUBLISH and PUBSUB that wait until the peers have answered one broadcast."""
+    """A batch of PUBLISH and PUBSUB requests that was sent to all peers, and awaits their responses."""
 
     #: By request position: the running tally, the function that turns it into a reply, and the receiver.
     replies: dict[int, tuple[Tally, Callable[[Tally], Reply], LateReply]] = field(default_factory=dict)
@@ -165,16 +165,16 @@ class PushBuffer:
 
     @property
     def has_all_pending(self) -> bool:
-        """True if all of the client's pending replies only wait for the pub/sub counts of other nodes.
+        """True if the client's only unanswered requests are pub/sub commands awaiting other nodes' responses.
 
-        The next PUBLISH can then start immediately.
+        In that case, the client's next PUBLISH can start immediately.
         """
         return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
     def count_unread(self, size_bytes: int) -> int:
-        """Count pushed bytes (invalidations or MONITOR lines) that pile up because the client does not read.
+        """Add `size_bytes` to the client's total of unread invalidations and MONITOR lines, and return it.
 
-        Return their total since the client's output buffer became full, or 0 if the buffer is not full.
+        If the client's output buffer is not full, reset the total to 0 instead.
         """
         self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
         return self.unread_bytes
@@ -339,7 +339,7 @@ class PubSub:
     # -- clients ----------------------------------------------------------------------------
 
     def add(self, push_buffer: PushBuffer) -> None:
-        """Register the buffer of a new client."""
+        """Register a new client's buffer for outgoing pub/sub messages."""
         self.push_buffers[push_buffer.session.client_id] = push_buffer
 
     def maybe_admit(self, push_buffer: PushBuffer) -> bool:
@@ -363,7 +363,10 @@ class PubSub:
         return True
 
     def _must_follow_events(self, tick: int) -> bool:
-        """True if a message that was queued at `tick` must wait for earlier keyspace notifications."""
+        """True if a queued message must wait until earlier keyspace notifications have been published.
+
+        `tick` is the time at which the message was queued, counted in calls to `on_tick`.
+        """
         return bool(self._events) and self._ticks - _OVERTAKE_TICKS < self._events[0][0] <= tick
 
     def publish(
@@ -409,9 +412,9 @@ class PubSub:
     def maybe_await_counts(
         self, replies: Sequence[Reply | LateReply], deliver: Callable[[list[Reply]], None]
     ) -> bool:
-        """Return True if any of `replies` is a `LateReply` that is still waiting for its receiver count.
+        """Return True if `replies` cannot be sent yet, because a PUBLISH reply lacks its receiver count.
 
-        In that case `deliver` is called with all replies, once the last number is known.
+        In that case, `deliver` is called with the completed replies once all receiver counts are known.
         """
         late = {position: reply for position, reply in enumerate(replies) if isinstance(reply, LateReply)}
         complete = [None if isinstance(reply, LateReply) else reply for reply in replies]
@@ -466,7 +469,8 @@ class PubSub:
     def _maybe_publish_event(self, tick: int) -> bool:
         """Publish the oldest queued keyspace notification, and return True.
 
-        Return False if there is none, if it was queued after `tick`, or if too many await delivery.
+        Return False if the delivery queue is full, or if no notification was queued at or before the time
+        `tick`, which is counted in calls to `on_tick`.
         """
         if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
             return False
@@ -551,7 +555,7 @@ class PubSub:
     def reserve(self, push_buffer: PushBuffer, later: LateReply) -> None:
         """Keep a place in a client's reply order for `later`, a pub/sub reply that waits for other nodes.
 
-        All pending replies of the client must be of this kind.
+        The client must have no pending replies other than such pub/sub replies.
         """
 
         def on_reply(reply: Reply) -> None:
@@ -614,7 +618,7 @@ class PubSub:
         return Tally([count])
 
     def _deliver(self) -> None:
-        """Copy queued messages into their subscribers' buffers, until this round's work limit is reached."""
+        """Copy queued messages into their subscribers' buffers, doing a bounded amount of work per flush."""
         while self._deliveries and self._round_budget > 0:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()
@@ -703,10 +707,7 @@ class PubSub:
             listener(args for verb, kind, args in requests if verb is Verb.PUBLISH and kind is CHANNEL)
 
     def _is_oldest_complete(self) -> bool:
-        """True if the oldest pending broadcast no longer waits for any peer's response.
-
-        The PUBLISH and PUBSUB commands in it can then be answered.
-        """
+        """True if all peers have answered, or timed out on, the oldest pending batch of pub/sub requests."""
         return bool(self._pending) and not self._pending[0].missing_count
 
     def on_frame(self, sender: int, body: bytes) -> None:
@@ -775,11 +776,11 @@ class PubSub:
 
     @property
     def needs_ticks(self) -> bool:
-        """True while `on_tick` must run regularly, to time out peers or age queued notifications."""
+        """True if `on_tick` is needed: a peer's response is due, or keyspace notifications are queued."""
         return bool(self._awaited or self._events)
 
     def on_tick(self) -> None:
-        """Stop waiting for unresponsive peers, and probe them with empty broadcasts until they recover."""
+        """Time out pub/sub broadcasts that a peer has not acknowledged, and probe it until it responds."""
         self._ticks += 1
         for peer, awaited in list(self._awaited.items()):
             awaited.ticks += 1

@@ -30,9 +30,9 @@ _ESCAPES: Final = tuple(
 
 
 def _push(push_buffer: PushBuffer, data: bytes) -> None:
-    """Write an invalidation or MONITOR lines to a client now, or close it if too many are unread.
+    """Send `data`, an invalidation or MONITOR output, after the client's replies that are ready.
 
-    `data` follows the replies that are ready, and precedes the pending ones.
+    If the client has left too much of such data unread, disconnect it instead.
     """
     session = push_buffer.session
     replies = push_buffer.replies

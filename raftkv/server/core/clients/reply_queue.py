@@ -8,10 +8,10 @@ together, up to the first request that has no reply yet:
                       ^          ^
                  take() returns  kept until seq 4 is filled
 
-Invariants: every reply is sent once, in order. `ReplyQueue._waiting` never contains the seq `_open`.
+Invariants: every reply is sent once, in order, and is held back only while an earlier reply is missing.
 
 Standalone clients assume that any error means "not executed", and only fail over when the connection drops.
-For an error with `is_outage`, the earlier replies are therefore sent and the connection is closed.
+During a cluster outage, they therefore get no error: the connection is closed after the earlier replies.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ _PLAIN_PERMISSIONS_CHANGED: Final = Error(PERMISSIONS_CHANGED.text.replace("TRYA
 
 
 class ReplyQueue:
-    """Encodes the replies of one connection, and releases them in the order of their requests.
+    """Encodes the replies of one connection, and returns them for sending in request order.
 
-    It allocates no objects per request: a batch of 16 replies takes 1 us.
+    For speed, it allocates no objects per request.
     """
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
@@ -63,7 +63,7 @@ class ReplyQueue:
 
     @property
     def pending(self) -> int:
-        """Number of started requests whose reply is missing, or waits behind a missing one."""
+        """Number of started requests that are unanswered, or that follow an unanswered request."""
         return self._reserved - self._open
 
     def is_pending(self, seq: int) -> bool:
@@ -110,7 +110,7 @@ class ReplyQueue:
         return self.silent is not None and self.next_seq + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
-        """Queue `reply` for the next request, which was answered without waiting.
+        """Queue `reply` after the replies to all earlier requests, for a request that completed immediately.
 
         On the standalone port, an error that reports a cluster outage is not sent. The connection is closed
         instead, and no later request starts.
@@ -128,7 +128,7 @@ class ReplyQueue:
         self._session.close()
 
     def resolve_encoded(self, first_seq: int, count: int, data: bytes) -> bytes | None:
-        """Store `data`, the encoded replies to the latest `count` requests, which start at `first_seq`.
+        """Store `data`, the encoded replies to the last `count` requests, numbered from `first_seq`.
 
         Return the bytes that can be sent now, or None.
         """
@@ -167,8 +167,8 @@ class ReplyQueue:
     def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
         """Hide cluster-only errors from a client of the standalone port, which expects a standalone Redis.
 
-        The connection is closed in place of the first error that reports an outage. The error for changed ACL
-        permissions becomes a plain ERR in `datas`, which are the encoded `replies`.
+        Close the connection instead of sending an error that reports an outage. In `datas`, the encoded form
+        of `replies`, replace each "permissions changed" error with a plain ERR.
         """
         self._must_hide = False
         for position, reply in enumerate(replies):
@@ -221,7 +221,7 @@ class ReplyQueue:
         self.silent = range(own, ends[mode]) or None
 
     def encode_answers(self) -> None:
-        """Encode the replies collected in `answers` with the current RESP version, and queue them.
+        """Encode all queued replies that are not encoded yet, using the current RESP version.
 
         Call this before a command such as HELLO changes the version.
         """

@@ -49,18 +49,18 @@ class RequestQueue:
 
     @property
     def _buffered_bytes(self) -> int:
-        """Bytes of the unparsed chunks and of the incomplete request."""
+        """Size of the unparsed input, plus any partly received request that the parser holds."""
         return self.unparsed_bytes + _CHUNK_OVERHEAD_BYTES * len(self.unparsed) + self.parser.buffered_bytes
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all requests, parsed or not."""
+        """Total size of the requests that were received but have not started, whether parsed or not."""
         return self._buffered_bytes + size_of(self.backlog)
 
     def memory_bytes(self, *, is_blocked: bool) -> int:
         """Return an upper bound on the memory used by the buffered requests. Submitted writes do not count.
 
-        If the client `is_blocked`, the request that it waits for counts too.
+        With `is_blocked`, also count the request on which the client is currently blocked.
         """
         parsed_bytes = self._parsed_memory_bytes if is_blocked or self.backlog else 0
         args_count = self.parser.args_count + self._unparsed_args_count
@@ -75,12 +75,12 @@ class RequestQueue:
 
     @property
     def incomplete_bytes(self) -> int:
-        """Memory used by the incomplete request."""
+        """Memory used by the request that has only been partly received, if any."""
         return self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
 
     @property
     def missing_bytes(self) -> int:
-        """Number of bytes that are known to be missing from the incomplete request."""
+        """A lower bound on the bytes still needed to complete a partly received request."""
         return max(0, self.parser.missing_bytes - self.unparsed_bytes)
 
     def fail(self, reply: Error) -> None:
@@ -122,7 +122,7 @@ class RequestQueue:
         return requests, size_bytes if was_between and not parser.has_read_inline else 0
 
     def _parse_and_count(self, data: bytes) -> list[list[bytes]]:
-        """Return the requests that a chunk completes, and count their memory."""
+        """Feed `data` to the parser. Return the requests that are now complete, and record their memory."""
         parser = self.parser
         before_bytes = parser.buffered_bytes
         before_count = parser.args_count
@@ -151,7 +151,7 @@ class RequestQueue:
             self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 
     def count_also(self, size_bytes: int) -> None:
-        """Count `size_bytes` more as held by the running request, such as the queued commands of EXEC."""
+        """Add `size_bytes` to the running request's memory usage, as for the commands that an EXEC runs."""
         self._parsed_memory_bytes += size_bytes
 
     def put_back(self, requests: list[list[bytes]]) -> None:
@@ -163,7 +163,7 @@ class RequestQueue:
         self.parser.set_limits(self._context.parser_limits)
 
     def change_parser(self, *, is_locked: bool) -> None:
-        """Switch parsers after the client's authentication state changes, keeping any partial request."""
+        """Replace the parser after a login, or a logout if `is_locked`. Any partial request is kept."""
         former = self.parser
         self.parser = self._make_parser(is_locked)
         self.parser.take_over(former)
@@ -172,5 +172,5 @@ class RequestQueue:
         self._parsed_memory_bytes += sum(map(memory_of, requests))
 
     def _make_parser(self, is_locked: bool) -> RequestParser:
-        """Create a parser. Unauthenticated clients may only send small requests."""
+        """Create a parser. If `is_locked` (the client is unauthenticated), it accepts only small requests."""
         return (GuardedParser if is_locked else RequestParser)(limits=self._context.parser_limits)

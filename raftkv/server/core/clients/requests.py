@@ -20,7 +20,7 @@ def common_command(
 ) -> CommandSpec | None:
     """Return the single-key command that all requests share, or None if there is none.
 
-    All requests must spell the command the same way and have a valid arity.
+    All requests must spell the command the same way and have a valid arity. `known` looks up a command name.
     """
     name = requests[0][0]
     count = len(requests[0])
@@ -53,9 +53,9 @@ def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
 
 
 def size_of(requests: Collection[list[bytes]]) -> int:
-    """Return a tight upper bound on the serialized size of the requests when they are forwarded.
+    """Return a tight upper bound on the size of `requests` in MessagePack, as forwarded to the leader.
 
-    msgpack adds 2 bytes to an argument, 3 from 256 bytes on, 5 from 64 KB on, and up to 5 to a request.
+    The overhead is up to 5 bytes per request, plus 2, 3 or 5 bytes per argument, depending on its length.
     """
     data_bytes = sum(map(len, chain.from_iterable(requests)))
     return data_bytes + (data_bytes >> 15) + 3 * sum(map(len, requests)) + 5 * len(requests)

@@ -43,7 +43,7 @@ class ClusterTimer:
         self.since_ns: int | None = None
 
     def start(self) -> None:
-        """Start the timer, unless it is already running for an earlier request."""
+        """Start timing the client's wait for a leader or for write queue space, unless already started."""
         if self.since_ns is None:
             self.since_ns = self._context.group.deadline_clock.now_ns
 
@@ -55,7 +55,7 @@ class ClusterTimer:
         self.since_ns = -(1 << 62)
 
     def has_waited(self, limit_ms: int) -> bool:
-        """True if the client has waited for the cluster for longer than `limit_ms`."""
+        """True if the client has waited longer than `limit_ms` for a leader or for write queue space."""
         now_ns = self._context.group.deadline_clock.now_ns
         return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
 
@@ -66,7 +66,7 @@ class ClusterTimer:
 
 
 class RoutedClient(ReplySink, Protocol):
-    """The interface that a `Router` needs from its `Client`: reply delivery, and two flags for reads."""
+    """The part of `Client` that a `Router` uses to submit reads and deliver replies."""
 
     is_confirmed: bool
     was_read_cut: bool
@@ -75,7 +75,7 @@ class RoutedClient(ReplySink, Protocol):
 class Router:
     """Submits one client's reads and writes to the Raft group, or redirects or rejects them.
 
-    It never blocks the client. Its methods return how many requests have started, and what to wait for.
+    It never blocks the client itself, but returns the condition (`Wait`) on which the caller must block it.
     """
 
     __deletable__ = ("_client",)  # mypyc allows `del` only for these fields
@@ -107,7 +107,7 @@ class Router:
     # -- reads ------------------------------------------------------------------------------
 
     def read(self, specs: Specs, requests: list[list[bytes]], is_followed: bool = False) -> Started:
-        """Submit a batch of reads. Return (number of requests started, what to wait for or None).
+        """Submit a batch of reads. Return (number started, the condition to block the client on or None).
 
         `is_followed` is True if more pipelined requests follow this batch.
         """
@@ -139,8 +139,8 @@ class Router:
         The leader runs them in order with the writes, so the rest of the pipeline need not wait.
         `is_followed` is True if more requests follow these reads.
 
-        Return (number of reads queued, what to wait for or None). Reads that are not queued wait for the
-        earlier replies.
+        Return (number of reads queued, the condition to block the client on or None). Reads that are not
+        queued wait for the earlier replies.
         """
         # This node can't run such reads itself, because one log entry may hold both earlier and later
         # writes. A long run of reads at the end of a pipeline blocks nothing, so it waits. It then runs only
@@ -165,7 +165,7 @@ class Router:
         return has_space and has_leader and not self._writes.disk_pressure
 
     def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
-        """Answer reads that this node can't serve with the error `reason`.
+        """Reject the read `requests`, which this node cannot serve, with the error `reason`.
 
         If this node is a follower, and only the leader may answer the reads, redirect the client instead.
         """
@@ -180,7 +180,7 @@ class Router:
         """Add a PUBLISH to the write queue so that it takes effect after the client's pending writes.
 
         This node sends the message once the log entry is committed and applied. Return (1, None) if the
-        PUBLISH was queued, or (0, what to wait for) if it must be retried.
+        PUBLISH was queued, or else (0, the condition to wait for before retrying).
         """
         # Queueing lets later writes start immediately. However, all keyspace events of an entry precede its
         # messages, so PUBLISH waits if writes generate events. Those of later writes would overtake it.
@@ -199,7 +199,7 @@ class Router:
     # -- writes -----------------------------------------------------------------------------
 
     def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
-        """Submit a batch of writes. Return (number of requests started, what to wait for or None).
+        """Submit a batch of writes. Return (number started, the condition to block the client on or None).
 
         `size_bytes` is an upper bound on the serialized size of `requests`.
         """
@@ -252,10 +252,9 @@ class Router:
         return count, None
 
     def _maybe_make_pipeline_space(self) -> bool:
-        """Return True if the client may add to a write queue that is nearly full.
+        """Return True if the client has no pending replies, or the write queue has space for pipelines.
 
-        The last part of the queue is reserved for clients without pending replies so that pipelines can't
-        starve them.
+        Pipelined writes may not fill the whole queue, so they cannot starve clients that do not pipeline.
         """
         return not self._replies.pending or self._writes.maybe_make_space(for_pipeline=True)
 
@@ -273,7 +272,10 @@ class Router:
     # -- requests that this node can't serve ------------------------------------------------
 
     def _redirect(self, requests: list[list[bytes]]) -> Started:
-        """Redirect `requests` to the leader. Return (number answered, what to wait for or None)."""
+        """Answer `requests` with MOVED or an error, and return (number answered, None).
+
+        If the client should wait for a leader instead, return (0, the condition to block it on).
+        """
         if not self._must_refuse():
             takes_writes = self._context.takes_writes
             forwards = self._session.is_standalone

@@ -79,8 +79,8 @@ async def wait_until(
 async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], timeout_ms: int) -> _Result:
     """Call `begin` with a callback, and block the client until the callback gets a result. Return the result.
 
-    The result must not be None. Raises TimeoutError after `timeout_ms` (0: never) or if the wait is cut
-    short, and CommandError after CLIENT UNBLOCK with ERROR.
+    The result must not be None. Raises TimeoutError after `timeout_ms` (0: never), CLIENT UNBLOCK or EOF, and
+    inside a transaction. Raises CommandError after CLIENT UNBLOCK with ERROR.
     """
     task = await current_task()
     result: _Result | None = None
@@ -139,9 +139,10 @@ class Task:
     def start(
         self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]], *, is_popping: bool = False
     ) -> Wait | None:
-        """Run the coroutine `work` up to its first `Wait`, and return the wait. None if `work` has ended.
+        """Run the coroutine `work` until it suspends. Return its `Wait`, or None if it has finished.
 
-        `requests` are the requests that it serves. They are checked again if the user's permissions change.
+        `requests` are the requests that `work` runs, which are rechecked if the user's permissions change.
+        `is_popping` is True for blocking commands such as BLPOP.
         """
         self.requests = requests
         self.is_popping = is_popping
@@ -163,7 +164,7 @@ class Task:
         return await FOR_TASK if replies is None else replies[0]
 
     def resume(self, value: Reply = None) -> None:
-        """Send `value` to the task's coroutine, and tell the `Client` whether it has ended or waits again."""
+        """Resume the coroutine with `value`, and notify the `Client` when the coroutine ends or suspends."""
         if self._work is not None and not self.session.connection.is_lost:
             self._on_step(self._advance(self._work, value))
 
@@ -180,7 +181,7 @@ class Task:
         return None
 
     def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """Make this request the only one that is rechecked if the user's ACL changes while the task runs.
+        """From now on, recheck only the request `args` if the user's permissions change during the task.
 
         EXEC calls this before each node-local command, because the other commands have already run.
         """
@@ -216,13 +217,13 @@ class Task:
             raise CommandError(moved)
 
     async def read(self, read: ReadFunction, *, is_fresh: bool = False) -> Any:
-        """Call `read` on a state with all writes committed before the request arrived. Return its result.
+        """Call `read` with the keyspace as a linearizable read, and return its result.
 
-        Pipelined requests share one leadership check. With `is_fresh`, the read gets its own check, so the
-        state also includes the writes committed since the request arrived.
+        Pipelined requests share one leadership check. With `is_fresh`, the read gets its own check, so it
+        also sees the writes committed since the request arrived.
 
-        Raises CommandError if the result is an error, if no such state is confirmed in time, or if the user
-        has lost a permission that the task needs.
+        Raises CommandError if the result is an error, if the leadership check times out, or if the user has
+        lost a permission that the task needs.
         """
         if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
@@ -339,7 +340,10 @@ class Task:
             self._check_permissions()
 
     async def finish(self, handler: Suspended, *, may_block: bool = True) -> Reply:
-        """Run a suspended `async` handler to completion. Return its reply, or the error that it raised."""
+        """Run a suspended `async` handler to completion. Return its reply, or the error that it raised.
+
+        If `may_block` is False, as in a transaction, the handler's `wait_until` calls time out immediately.
+        """
         self._may_block = may_block
         outcome: Reply | Suspended = handler
         with closing(handler.coroutine):
@@ -357,7 +361,8 @@ class Task:
         """Block the client until `poll` returns a result other than None, and return the result.
 
         `poll` is called immediately, and again whenever `trigger` fires. Raises TimeoutError after
-        `timeout_ms` (0: never) or if the wait is cut short, and CommandError after CLIENT UNBLOCK with ERROR.
+        `timeout_ms` (0: never), CLIENT UNBLOCK or EOF, and inside a transaction. Raises CommandError after
+        CLIENT UNBLOCK with ERROR.
         """
         if not self._may_block:
             raise TimeoutError

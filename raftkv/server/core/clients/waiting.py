@@ -86,8 +86,7 @@ class _Waiting:
 class BlockingCommands:
     """Manages timeouts and wakeups for clients blocked in WAIT, BLPOP or a similar command.
 
-    Thousands of clients may wait for replicas. A client is checked only once enough replicas have stored its
-    last write.
+    To scale to thousands of clients, a client in WAIT is rechecked only once enough replicas have its write.
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
@@ -232,7 +231,7 @@ class Pause:
         self._client_ids.discard(client_id)
 
     def begin(self, end_ns: int, *, pauses_all: bool) -> None:
-        """Pause all commands, or only writes. If pauses overlap, the later end and the wider scope win."""
+        """Pause writes, or all commands if `pauses_all`, until `end_ns`. An active pause is never reduced."""
         self._pauses_all = pauses_all or (self.end_ns > 0 and self._pauses_all)
         self.end_ns = max(self.end_ns, end_ns)
 

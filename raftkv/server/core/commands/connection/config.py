@@ -74,7 +74,7 @@ def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Va
 
 
 def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
-    """Build the internal write command that makes a request's changes to cluster-wide settings.
+    """Return the internal write command that replicates the cluster-wide settings changed by `args`.
 
     `args` is a CONFIG SET or RAFT CONFIG RESET request. The leader must run the returned command before this
     node handles the request. Return None if the request is invalid or changes no cluster-wide setting.

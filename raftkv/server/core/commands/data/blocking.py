@@ -43,7 +43,7 @@ class BlockingPop:
         return self.name in _MOVES
 
     def request(self, args: list[bytes], keys: list[bytes]) -> list[bytes]:
-        """Return the original request `args` with its keys replaced by `keys`, as shown in the slow log."""
+        """Return a copy of the blocking pop request `args` that pops only from `keys`."""
         if self.name in _SIDES or self.is_move:
             return [args[0], *keys, *self.rest, args[-1]]
         return [*args[:2], b"%d" % len(keys), *keys, *self.rest]

@@ -48,7 +48,7 @@ _NO_FIELDS: Final = Error("ERR missing FIELDS argument")
 
 
 def _read_time(text: bytes, unit: ExpiryUnit, keyspace: Keyspace, command: bytes) -> int:
-    """Parse an expiry argument into a Unix time in milliseconds, which may be in the past."""
+    """Parse the expiry argument of `command` into a Unix time in milliseconds, which may be in the past."""
     if (number := integer_of(text)) < 0:
         raise refusal("invalid expire time, must be >= 0")
     factor, is_relative = unit.value

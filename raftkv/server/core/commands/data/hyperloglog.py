@@ -76,7 +76,7 @@ _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
 def _unpack_ranks(data: bytes | bytearray) -> bytes:
-    """Decode a HyperLogLog into 16384 bytes, one per register. Any other length means `data` is corrupt."""
+    """Decode a HyperLogLog into one byte per register. If the result is not 16384 bytes, it is corrupt."""
     if not data[4]:
         return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
     ranks = bytearray()
@@ -226,7 +226,7 @@ def _run(rank: int, length: int) -> bytes:
 
 
 def _hash(keyspace: Keyspace, element: bytes) -> int:
-    """Return the MurmurHash64A of `element`, using the same seed as Redis."""
+    """Return the MurmurHash64A of `element`, with Redis's seed. `keyspace` only enforces the time limit."""
     factor = 0xC6A4A7935BD1E995
     mask = (1 << 64) - 1
     end = len(element) & ~7

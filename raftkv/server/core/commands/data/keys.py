@@ -32,7 +32,7 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -> Reply | Sliced:
-    """EXISTS: count the given keys that exist. A key that is listed twice counts twice."""
+    """EXISTS: count the given keys that exist, including duplicates. `touches` updates their access times."""
     records = keyspace.find_few(args[1:], touches=touches)
     if records is None:
         return count_present(keyspace.find_many(args[1:], joins=False))

@@ -162,7 +162,7 @@ class _Table:
             yield
 
     def _find(self, byte: int) -> Generator[None, None, list[int]]:
-        """Return a bit mask of the positions at which the longer string has `byte`, split into chunks."""
+        """Return one bit mask per chunk of the longer LCS input, marking the positions that hold `byte`."""
         is_byte = b"0" * byte + b"1" + b"0" * (255 - byte)
         found: list[int] = []
         for begin in range(0, len(self._columns), self._chunk_bits):

@@ -40,7 +40,7 @@ class SourceSet:
     def look_up(self, names: dict[bytes, Any], first: int, end: int) -> Iterator[dict[bytes, Any]]:
         """Yield the `names` that are members of this set, with their values, in batches of bounded size.
 
-        The hashes of the names must be in [first, end).
+        Members are stored in hash order. [first, end) is the hash range to search, and must cover all names.
         """
         self._keyspace.work += ELEMENT_WORK * len(names)
         return self.open().look_up(names, first, end)

@@ -62,7 +62,7 @@ NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
 def in_steps(keyspace: Keyspace, steps: Steps) -> Reply | Sliced:
-    """Start the read generator `steps`, and return its reply if it finishes within `WORK_PER_STEP`.
+    """Start the read generator `steps`. Return its reply if it needs under `WORK_PER_STEP` units of work.
 
     Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. CommandError
     and WrongType propagate until the read first pauses. After that, they become the reply.
@@ -127,8 +127,8 @@ class ReplyBuilder:
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
         """Create an empty reply builder.
 
-        Each item counts towards the memory limit with its length plus an overhead of `item_bytes`. In a write
-        command the overhead is capped at `HELD_ITEM_BYTES`, because the write limit already has a margin.
+        An item's memory usage is estimated as its length plus `item_bytes` of overhead. Write commands cap
+        the overhead at `HELD_ITEM_BYTES`, because their memory limit already includes a safety margin.
         """
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
@@ -137,10 +137,10 @@ class ReplyBuilder:
         self.items: list[Any] = []
 
     def add(self, items: list[Any], extra_bytes: int = 0) -> None:
-        """Append strings, numbers or nulls, and count their memory plus `extra_bytes`.
+        """Append `items` (strings, numbers or nulls), and add their size plus `extra_bytes` to the total.
 
-        Raises TooLarge beyond the memory limit of a write, transaction or script. Raises CommandError if a
-        read exceeds `reply_bytes_max`.
+        Raises TooLarge if the total exceeds the memory limit of a write, transaction or script. Raises
+        CommandError if it exceeds `reply_bytes_max` in a read command.
         """
         try:
             size_bytes = sum(map(len, items))
@@ -188,11 +188,11 @@ class PartialReply:
         return not self._size_bytes or self._size_bytes + size_bytes <= self._bytes_max
 
     def add(self, items: list[bytes]) -> None:
-        """Charge the size of `items` to the reply budget, even if that exceeds it."""
+        """Add the size of `items` to the reply's total size, without checking the size limit."""
         self._size_bytes += sum(map(len, items)) + HELD_ITEM_BYTES * len(items)
 
     def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
-        """Charge `items` plus `extra_bytes` to the reply budget if they fit. Return True if they did."""
+        """Add the size of `items` plus `extra_bytes` to the reply's size, or return False if too large."""
         size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
         if fits := self.has_space(size_bytes):
             self._size_bytes += size_bytes
@@ -317,7 +317,10 @@ def write_command(
     event: bytes | None,
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
-    """Return the spec of a command that changes collections."""
+    """Return the spec of a write command on a collection, in the ACL category `category`.
+
+    `event` is its default keyspace notification, if any. See `CommandSpec` for the other arguments.
+    """
     return command(
         name,
         arity,

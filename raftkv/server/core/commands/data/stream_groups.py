@@ -577,7 +577,10 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 
 
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
-    """Parse XGROUP options. Return whether MKSTREAM is set, and ENTRIESREAD (None if missing or -1)."""
+    """Parse the options of XGROUP CREATE (if `may_create`) or XGROUP SETID.
+
+    Return (True if MKSTREAM is given, the ENTRIESREAD value or None if it is missing or -1).
+    """
     creates = False
     read_count = -1
     for word in (rest := iter(args[5:])):

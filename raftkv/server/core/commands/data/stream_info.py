@@ -31,7 +31,7 @@ _COUNTING_WORK: Final = 512
 
 
 class _StreamReport:
-    """Opens a stream for XINFO or XPENDING, and builds arrays and maps within the reply size limit."""
+    """Builds the XINFO or XPENDING reply for one stream, and enforces the reply size limit."""
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, must_exist: bool = True) -> None:
         """Load the stream at `key`. If `must_exist` is True, a missing key raises CommandError.
@@ -47,7 +47,7 @@ class _StreamReport:
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return `items` as a reply array, and count their size towards the reply size limit.
 
-        Integers are capped at INT64_MAX, because a stream counter that a client set high can grow past it.
+        Integers are capped at INT64_MAX, because clients can set stream counters high enough to overflow.
         """
         self._held.add([item if type(item) is bytes else b"" for item in items])
         self._keyspace.work += _ITEM_WORK * len(items)
