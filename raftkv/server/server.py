@@ -105,7 +105,8 @@ class Server(CoreServer):
         """Create the server, and recover its state from disk.
 
         `secrets` has the passwords and certificates that are loaded from files. Tests may omit it.
-        Raises DataDirRefused if the data directory is unusable.
+        `shard_links` are the connections to other shards. The server calls `request_stop` to ask its owner to
+        shut it down. Raises DataDirRefused if the data directory is unusable.
         """
         table = load_commands(settings.config)
         observer = self.observer = Observer(resources.clock, resources.loop, settings.config)

@@ -41,8 +41,8 @@ async def admit(
     """Add the node at `address` to the cluster, wait for the change, and return the node's id.
 
     `address` has the host, the port and optionally the peer port, which defaults to the port + 10000 (redis
-    CLUSTER MEET). `replaces` is the id of the member to replace, if any. Raises CommandError if this node is
-    not the leader, or the change is invalid or fails.
+    CLUSTER MEET). `replaces` is the id of the member to replace, if any. With `is_learner`, the node is not
+    promoted to voter. Raises CommandError if this node is not the leader, or the change is invalid or fails.
     """
     host, port = address[:2]
     number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))

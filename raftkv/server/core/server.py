@@ -76,7 +76,10 @@ class CoreServer:
         *,
         request_stop: Callable[[], None],
     ) -> None:
-        """Recover the node from disk. Raises DataDirRefused if the data directory is unusable."""
+        """Recover the node from disk. Raises DataDirRefused if the data directory is unusable.
+
+        The server calls `request_stop` to ask its owner to shut it down.
+        """
         self.settings = settings
         self._request_stop = request_stop
         links = resources.links

@@ -501,7 +501,8 @@ def metric_lines(metric: Metric, found: MetricValue, shard: int = 0) -> list[str
 def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
     """Format the name of a time series, such as `redis_db_keys{db="db0"}`.
 
-    `key` is the value of the only label, or a tuple with the values of all `labels`.
+    `key` is the value of the only label, or a tuple with the values of all `labels`. A nonzero `shard` is
+    added as another label.
     """
     pairs = [f'shard="{shard}"'] if shard else []
     for label, value in zip(labels, key if isinstance(key, tuple) else (key,), strict=True):
@@ -515,7 +516,8 @@ def _series(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
 def _histogram_format(name: str, labels: tuple[str, ...], key: object, shard: int) -> str:
     """Return a Prometheus text template for a histogram, with `%s` for each bucket, the sum and the count.
 
-    `key` is the value of the only label, or a tuple with the values of all `labels`.
+    `key` is the value of the only label, or a tuple with the values of all `labels`. A nonzero `shard` is
+    added as another label.
     """
     values = key if isinstance(key, tuple) else (key,)
     series = [_series(f"{name}_bucket", (*labels, "le"), (*values, bound), shard) for bound in _BOUNDS]

@@ -276,7 +276,7 @@ class RdbReader(RdbDecoder):
         return [self.length() for _ in range(count)]
 
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
-        """Return True if the next string fits proto-max-bulk-len.
+        """Return True if the next string's stored and decompressed sizes fit proto-max-bulk-len.
 
         Otherwise skip the string, set `blocker` to say why the key can't be imported, and return False.
         """
@@ -510,7 +510,8 @@ class RdbReader(RdbDecoder):
         """Yield the commands that recreate the pending entries of all consumer groups of the stream `key`.
 
         XCLAIM ignores ids that are not in the stream, so the commands add a placeholder entry for each id,
-        claim it, and then trim the placeholders. They must run before the real entries are added.
+        claim it, and then trim the placeholders. They must run before the real entries are added. `code` is
+        the stream's RDB type, which determines its format.
         """
         empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
         last_id = b""

@@ -107,7 +107,7 @@ def script_command(
     """Declare a command whose handler needs the Lua engine or the stored scripts, such as EVAL.
 
     `flags` are its Redis command flags, separated by spaces. `declared_flags` is a function that returns the
-    flags of the called script, such as no-writes.
+    flags of the called script, such as no-writes. See `CommandSpec` for the other arguments.
     """
     words = frozenset({"noscript", *flags.split()})
     categories = words & {"write"} | {"slow", "scripting"}

@@ -230,7 +230,7 @@ class ScriptRunner:
             raise TooSlow
 
     def _begin(self, name: bytes, is_readonly: bool) -> None:
-        """Prepare to run the script with the digest or name `name`.
+        """Prepare to run the script with the digest or name `name`. `is_readonly` forbids writes.
 
         Raises CommandError if the script is rejected because of recent timeouts; see `TimedOutScripts`.
         """

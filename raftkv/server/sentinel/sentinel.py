@@ -31,7 +31,10 @@ class Sentinel:
         links: Transport,
         pubsub: PubSub,
     ) -> None:
-        """Create the Sentinel for one port. `pubsub` must be a dedicated instance for this port's events."""
+        """Create the Sentinel for one port. `pubsub` must be a dedicated instance for this port's events.
+
+        With `is_tls`, it advertises the nodes' TLS ports. `links` are the connections to this node's peers.
+        """
         config = node.settings.config
         self._node = node
         self.commands = build_sentinel_table()

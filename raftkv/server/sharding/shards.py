@@ -120,7 +120,10 @@ class Shards:
         *,
         subscribers: Subscribers,
     ) -> None:
-        """Set up sharding. Raises DataDirRefused if the stored data does not match the `shard` setting."""
+        """Set up sharding. Raises DataDirRefused if the stored data does not match the `shard` setting.
+
+        `links` connects to the other shards, whose pub/sub messages are delivered to the local `subscribers`.
+        """
         settings = node.settings
         self._node = node
         self.engine = engine

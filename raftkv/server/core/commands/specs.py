@@ -127,7 +127,8 @@ def command(
     `flags` and `categories` are Redis's command flags and ACL categories, separated by spaces. The flags
     decide whether the command runs as a write, as a read or locally, and imply most categories (redis
     setImplicitACLCategories). A write must name its keyspace `event` with the class letter, such as
-    b"l:ltrim". Pass None if it has no event, or if its handler reports the events.
+    b"l:ltrim". Pass None if it has no event, or if its handler reports the events. See `CommandSpec` for the
+    other arguments.
     """
     words = frozenset(flags.split())
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}

@@ -148,8 +148,9 @@ def config_from(
     """Build the configuration. Flags override the environment, which overrides the TOML table.
 
     All variables in `environ` that start with RAFTKV_ must be settings. `flags` maps keys to string values.
-    `default_memory`, in bytes, applies if no source sets `memory`. 0 keeps the default of `ServerConfig`.
-    Raises ConfigError, which names the source, the key and the allowed values.
+    `default_memory`, in bytes, applies if no source sets `memory`. 0 keeps the default of `ServerConfig`. An
+    invalid setting raises ConfigError, which names the source (`table_name` for the table), the key and the
+    allowed values.
     """
     values: dict[str, Any] = {"memory": Derived(default_memory)} if default_memory else {}
     by_key = {each.key: each for each in SETTINGS}

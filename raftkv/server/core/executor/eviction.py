@@ -194,7 +194,10 @@ class Eviction:
         return 0 if record is None else record.used_ms
 
     def _rank(self, kind: int, expires_ms: int, version: int, value: bytes, used_ms: int) -> _Rank | None:
-        """Return a key's eviction rank, or None if the key must not be evicted. Lower ranks go first."""
+        """Return a key's eviction rank, or None if the key must not be evicted. Lower ranks go first.
+
+        `kind` is the key's type, `version` increases when it is modified, and `used_ms` is its last access.
+        """
         policy = self._policy
         if kind == ABSENT or (not expires_ms and policy.startswith("volatile")):
             return None

@@ -109,7 +109,8 @@ class Executor:
 
         `timer_ns` is the clock for time limits. With the default, they never expire. Stored rows are read
         through `reader`, by default the store itself. `internal_writes` are additional write commands that
-        only the server itself can submit.
+        only the server itself can submit. `stopwatch` collects command timings, and `hooks` are callbacks to
+        the rest of the server, such as pub/sub.
         """
         self._store = store
         self._reader = reader or store
@@ -566,8 +567,8 @@ class Executor:
     ) -> list[Reply] | None:
         """Run a single-key read command, such as GET, for all `keys` in bulk. Return one reply per key.
 
-        Return None if the keys must be read one by one with `read`, for example because one has the wrong
-        type. Raises RowStoreFailure if the disk fails.
+        `clock_ms` is the current time, for key expiry. Return None if the keys must be read one by one with
+        `read`, for example because one has the wrong type. Raises RowStoreFailure if the disk fails.
         """
         assert spec.bulk_handler is not None, f"{spec.name!r} has no bulk handler"
         if (ownership := self.keyspace.ownership) is not None and not ownership.serves(db, keys):

@@ -123,7 +123,7 @@ class ReadRunner:
         """Look up the keys of all reads in `alike` together. They share `bulk`: (command, db, protocol).
 
         Return one item per read: its encoded replies, or None if its requests must run one by one instead,
-        for example because the replies are large.
+        for example because the replies are large. `clock_ms` is the current time, for key expiry.
         """
         if self._budget.is_tight:  # even short replies need a memory grant
             return repeat(None)
@@ -140,7 +140,7 @@ class ReadRunner:
     def _run_one_by_one(self, read: WaitingRead, clock_ms: int, end_ns: int) -> None:
         """Run and answer the requests of `read`, until the deadline `end_ns` or a size limit for replies.
 
-        Requests that have not run go back to the client's request queue.
+        Requests that have not run go back to the client's request queue. Key expiry is checked at `clock_ms`.
         """
         sink = read.sink
         session = read.sink.session

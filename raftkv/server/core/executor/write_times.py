@@ -83,7 +83,8 @@ class WriteTimes:
     def _log_forwarded(self, batch: PendingBatch, replies: list[Any], took_us: int) -> None:
         """Add the writes that this node forwarded to the leader to its slow log, if they took long enough.
 
-        Each command is logged with `took_us`, the round-trip time of the whole batch.
+        Each command is logged with `took_us`, the round-trip time of the whole batch, unless its entry in
+        `replies` shows that it is still blocked.
         """
         if took_us < self._settings.config.slowlog_slower_than_us:
             return

@@ -21,7 +21,7 @@ Split = tuple[int, Mapping[int, int]]
 
 
 def size_of(row_key: bytes, kind: int, expires_ms: int, value: bytes) -> int:
-    """Return the size in bytes of an existing key: its row, its pages, and its expiry index rows."""
+    """Return the size in bytes of an existing key of type `kind`: its row, pages and expiry index rows."""
     expiries_count = bool(expires_ms) + bool(first_expiry_of(kind, value))
     expiries_bytes = expiries_count * (len(row_key) + EXPIRY_BYTES)
     return len(row_key) + VALUE_OFFSET + len(value) + paged_bytes_of(kind, value) + expiries_bytes

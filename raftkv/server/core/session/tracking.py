@@ -87,8 +87,8 @@ class Tracker:
     def advance_caching(self, seq: int, *, is_in_multi: bool, is_client_command: bool) -> None:
         """Clear the CLIENT CACHING flag once the command or transaction that it applies to has run.
 
-        Call this before each batch of requests. `seq` is the sequence number of the batch's first request.
-        As in Redis, CLIENT subcommands do not use up the flag.
+        Call this before each batch of requests. `seq` is the sequence number of the batch's first request. As
+        in Redis, CLIENT subcommands (`is_client_command`) do not use up the flag.
         """
         if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
@@ -317,8 +317,9 @@ class TrackedKeys:
     def _broadcast(self, keys: list[bytes], writer_id: int) -> None:
         """Send BCAST invalidations for the sorted `keys`: one message per prefix and client.
 
-        A client is notified only of keys that its user may read. Once the work exceeds
-        `_BROADCAST_BYTES_MAX`, the remaining clients are told to flush their caches instead.
+        A client is notified only of keys that its user may read. The client that changed them, `writer_id`,
+        is skipped if it set NOLOOP. Once the work exceeds `_BROADCAST_BYTES_MAX`, the remaining clients are
+        told to flush their caches instead.
         """
         available_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():

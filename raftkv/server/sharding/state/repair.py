@@ -289,8 +289,9 @@ def _open_moves(
 def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
-    Return its number, or None if no shard has them. A shard that was not restored is preferred so that a
-    restore does not bring back a deleted user or an old password.
+    `surveys` has each shard's reported state. Return the chosen shard's number, or None if no shard has the
+    users and settings. A shard that was not restored is preferred so that a restore does not bring back a
+    deleted user or an old password.
     """
     # The last resorts are a pre-sharding backup, which has the oldest users, and a duplicate shard 1 created
     # by mistake, which never had them.

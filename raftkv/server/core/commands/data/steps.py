@@ -293,7 +293,10 @@ def read_command(
     *,
     traits: Iterable[Trait] = (),
 ) -> CommandSpec:
-    """Return the spec of a command that reads collections."""
+    """Return the spec of a command that reads collections, in the ACL category `category`.
+
+    `flags` are its Redis command flags other than "readonly". See `CommandSpec` for the other arguments.
+    """
     return command(name, arity, handler, f"readonly {flags}", category, keys=keys, traits=traits)
 
 
