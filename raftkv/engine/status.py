@@ -112,7 +112,7 @@ class ClientPorts:
     def standalone_for(self, *, is_tls: bool) -> int:
         """Return the port to advertise to a Redis client that is not cluster-aware, or 0 if there is none.
 
-        A client that uses TLS is never sent to a port without TLS.
+        A client that uses TLS (`is_tls`) is never sent to a plaintext port.
         """
         return self.tls_standalone if is_tls else self.standalone or self.tls_standalone
 

@@ -272,7 +272,7 @@ def enable_keepalive(sock: socket.socket, options: Mapping[str, int]) -> None:
 
 
 def tcp_info(sock: socket.socket, field: slice) -> int:
-    """Return the `BYTES_ACKED` or `NOTSENT_BYTES` counter of a TCP socket, or 0 if it is unsupported."""
+    """Return a socket's TCP_INFO counter `field` (`BYTES_ACKED` or `NOTSENT_BYTES`), or 0 if unsupported."""
     if not IS_LINUX:
         return 0
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)

@@ -42,12 +42,12 @@ def restoring(
 ) -> Iterator[Path]:
     """Create a restored data directory at `path`, which must be empty or missing. It may be a mount point.
 
-    Yields the path at which the caller must create a durable state with no membership. On exit, an empty Raft
-    log and the node's identity are added. `members` holds (node id, peer address) for the new cluster, and
-    `restored` identifies the restored data.
+    Yields the path at which the caller must create a durable state database with no membership. On exit, adds
+    an empty Raft log, created by `open_log(path, is_new)`, and the node's identity. `members` holds (node id,
+    peer address) for the new cluster, and `restored` is an id for the restored data.
 
-    Raises DataDirRefused, StorageFailure, UnknownClusterVersion. After any exception no node can use the
-    directory; repeat the call to start again.
+    Raises DataDirRefused if `path` is in use or not empty, UnknownClusterVersion if the data needs a newer
+    release, and StorageFailure on I/O errors. No node can use a partial restore; repeat the call to redo it.
     """
     with closing(DataDir.open(path, node_id, is_restore=True)) as data_dir:
         yield data_dir.state_path

@@ -31,7 +31,10 @@ RowsCheck = Callable[[Path, Findings, OnProgress], dict[int, int]]
 
 
 def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextManager[Rdict]:
-    """Open a stopped node's state database read-only. Both opening and reading may raise StorageFailure."""
+    """Open a stopped node's state database read-only, with temporary files in `scratch` if given.
+
+    Both opening and reading raise StorageFailure on I/O errors or corruption.
+    """
     options = state_options(_CACHE_BYTES)
     # Open all SST files up front, to detect missing ones.
     options.set_max_open_files(-1)

@@ -173,7 +173,7 @@ class SnapshotManager:
         self._sender.on_tick()
 
     def on_frame(self, sender: int, body: bytes) -> None:
-        """Decode and dispatch a snapshot message from the peer `sender`. Raises ProtocolError."""
+        """Decode and dispatch a snapshot message from a peer. Raises ProtocolError if it is invalid."""
         message = decode(body)
         if isinstance(message, Offer) and message.term < self._group.core.current_term:
             return  # there is a new leader, which will check if this node still needs a snapshot

@@ -180,7 +180,7 @@ def encode(message: SnapshotMessage) -> bytes:
 
 
 def decode(body: bytes) -> SnapshotMessage:
-    """Decode a frame body into a snapshot message. Raises ProtocolError."""
+    """Decode a frame body into a snapshot message. Raises ProtocolError if it is malformed."""
     if len(body) < _HEAD.size:
         raise ProtocolError("truncated snapshot message")
     kind, snapshot_id = _HEAD.unpack_from(body)

@@ -91,7 +91,7 @@ class SnapshotReceiver:
         check_offer: Callable[[Offer], Callable[[], IncomingSnapshot]],
         on_complete: Callable[[IncomingSnapshot], None],
     ) -> None:
-        """Create an idle receiver, which does its disk I/O on `worker`.
+        """Create an idle receiver, which does disk I/O on `worker` and replies with `send(node_id, message)`.
 
         `check_offer` validates an offer and returns a job that opens the snapshot's files. Either it or the
         job may raise SnapshotRefused. `on_complete` takes ownership of each verified, durable snapshot.

@@ -152,7 +152,10 @@ class DataDir:
     """An open, locked data directory."""
 
     def __init__(self, handle: DirectoryHandle, node_id: int | None, *, is_restore: bool = False) -> None:
-        """Lock and read the data directory, with options as in `open`. Does not close `handle` on error."""
+        """Lock and read the data directory. Does not close `handle` on error.
+
+        A `node_id` of None matches any node. `is_restore` prepares an empty directory for restoring a backup.
+        """
         self.handle = handle
         #: This path and the following ones are valid only while `handle` is open.
         self.path = path = handle.path
@@ -211,7 +214,10 @@ class DataDir:
             raise
 
     def end_restore(self) -> None:
-        """Durably mark the restore as complete, allowing startup. Raises DataDirRefused, StorageFailure."""
+        """Durably mark the restore as complete, allowing startup.
+
+        Raises DataDirRefused if the directory was moved or replaced, and StorageFailure on I/O errors.
+        """
         self.handle.check_path()
         with disk_failures(f"restoring into the data directory {self.path}"):
             (self.path / RESTORING).unlink()

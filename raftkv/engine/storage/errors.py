@@ -95,7 +95,7 @@ def reading(what: Path | str) -> Iterator[None]:
 def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:
     """Return the storage exception for an OSError or a RocksDB error. Re-raise any other exception.
 
-    Hot paths call this directly, because `with disk_failures` is slower than `try`.
+    `action` names the failed operation in the message. Hot paths use this because `disk_failures` is slower.
     """
     # rocksdict raises bare `Exception`s, so only the text distinguishes a full write buffer from a broken
     # disk. It raises other types for a caller's mistake.

@@ -64,7 +64,7 @@ def encode_fields(fields: dict[str, object]) -> bytes:
 
 
 def decode_fields(content: bytes, decode: Callable[[dict[str, Any]], _Fields]) -> _Fields:
-    """Parse a JSON metadata file, verify its checksum and return `decode(fields)`. Raises ValueError."""
+    """Return `decode(fields)` for a checksummed JSON metadata file. Raises ValueError if it is corrupt."""
     try:
         fields = json.loads(content)
         if fields.pop("checksum") != _checksum(fields):

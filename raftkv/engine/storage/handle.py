@@ -27,7 +27,7 @@ class DirectoryHandle:
     """An open directory and the lock on its LOCK file."""
 
     def __init__(self, path: Path) -> None:
-        """Open the directory, and create it if it is missing. Raises DataDirRefused, StorageFailure."""
+        """Open or create the directory. Raises DataDirRefused for a file, StorageFailure on I/O errors."""
         with disk_failures(f"opening the data directory {path}"):
             if not path.exists():
                 make_directory(path, MODE)
@@ -43,7 +43,7 @@ class DirectoryHandle:
     def lock(self, *, is_shared: bool = False) -> int:
         """Lock the directory's LOCK file, unless this handle already has, and return the file's descriptor.
 
-        Only an exclusive lock creates a missing file. Raises OSError, and DataDirInUse on a conflicting lock.
+        Creates a missing file unless `is_shared`. Raises DataDirInUse on a conflict, OSError on I/O errors.
         """
         if self._lock is None:
             lock = os.open(self.path / "LOCK", os.O_RDONLY if is_shared else os.O_RDWR | os.O_CREAT, 0o644)

@@ -43,10 +43,9 @@ def open_state(
 ) -> KvStore:
     """Open and return the node's state database, or a placeholder without user data if it is corrupt.
 
-    The placeholder's `corruption` attribute describes the problem.
-
-    `open_store` is called with a directory and whether to create the store.
-    Raises StorageFailure, and DataDirRefused if the state is corrupt and the membership is unknown.
+    The placeholder's `corruption` attribute describes the problem. `open_store(directory, is_new)` opens the
+    database, and creates it if `is_new`. Raises DataDirRefused if the state is corrupt and the membership is
+    unknown, and StorageFailure on I/O errors.
     """
     path = data_dir.state_path
     boundary = group_log.boundary

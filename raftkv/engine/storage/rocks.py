@@ -56,7 +56,7 @@ _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
 def shared_options(
     *, block_cache_bytes: int, open_files_max: int, block_bytes: int = _BLOCK_BYTES
 ) -> Options:
-    """Return options that limit the block cache, open files, threads and diagnostic logs."""
+    """Return RocksDB options that limit memory, open files, threads and logs, and set the SST block size."""
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_max_open_files(open_files_max)
@@ -95,7 +95,10 @@ def shared_options(
 
 
 def open_database(path: Path, options: Options, *, create: bool, what: str) -> Rdict:
-    """Open the database at `path`; `what` names it in error messages. Raises StorageFailure."""
+    """Open the database at `path`; `what` names it in error messages.
+
+    Raises StorageFailure if it cannot be opened, or if it is missing and `create` is False.
+    """
     exists = (path / "CURRENT").exists()
     if not exists and not create:
         raise StorageFailure(f"opening {what}", f"{_NO_DATABASE_TEXT}{path}")
@@ -148,7 +151,7 @@ def open_read_only(
 def rows_between(
     database: Rdict, first: bytes = b"", end: bytes | None = None, *, is_reversed: bool = False
 ) -> Generator[tuple[bytes, bytes], None, None]:
-    """Yield the rows in [first, end) in key order. Read errors are raised as rocksdict exceptions."""
+    """Yield the rows in [first, end) in key order, or in reverse. Read errors raise rocksdict exceptions."""
     bounds = ReadOptions()
     if end is not None:
         bounds.set_iterate_upper_bound(end)

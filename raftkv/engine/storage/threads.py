@@ -170,7 +170,7 @@ def catching(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[
 
 
 def log_before_exit(write: Callable[..., None], *args: object, **options: object) -> None:
-    """Call a method such as `log.critical` with these arguments, but wait only briefly for it.
+    """Call the logging method `write`, such as `log.critical`, on a thread, and wait only briefly for it.
 
     The log may be a full pipe, or a file on a frozen disk. That must not keep a failed process alive.
     """

@@ -88,9 +88,10 @@ class BoundPort:
         *,
         is_temporary: bool = False,
     ) -> Acceptor:
-        """Return an `Acceptor` listening on this port. Raises OSError.
+        """Start accepting connections, each handled by `make_protocol()`. Raises OSError if listening fails.
 
-        With `is_temporary`, the port stays bound after the acceptor is closed.
+        `current_context` returns the TLS context for a new connection, or None for plaintext. Closing the
+        acceptor releases the port, unless `is_temporary` keeps it bound for a later `listen` call.
         """
         bound = self.socket.dup() if is_temporary else self.socket
         return Acceptor(bound, make_protocol, current_context, limits)
@@ -112,9 +113,10 @@ class Acceptor:
         *,
         allows_plaintext: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Start listening. `current_context` returns the TLS context, or None for plaintext. Raises OSError.
+        """Listen on `bound`, and handle each connection with `make_protocol()`. Raises OSError on failure.
 
-        While `allows_plaintext()` is True, a TLS port also accepts plaintext, detected by the first byte.
+        `current_context` returns the TLS context, or None for plaintext. While `allows_plaintext()` is True,
+        a TLS port also accepts plaintext, detected by the first byte.
         """
         self.port: int = bound.getsockname()[1]
         self._bound = bound

@@ -77,7 +77,7 @@ def frame_header(kind: int, body: Buffer) -> bytes:
 
 
 def encode_frame(kind: int, body: bytes) -> bytes:
-    """Encode a frame whose body fits in one chunk."""
+    """Encode a frame of type `kind`. The body must fit in one chunk, at most `CHUNK_BYTES_MAX`."""
     assert len(body) <= CHUNK_BYTES_MAX, f"a body of {len(body)} bytes needs several chunks"
     return frame_header(kind, body) + body
 
@@ -182,7 +182,7 @@ class FrameReader:
         return len(PREAMBLE)
 
     def _on_chunk(self, kind: int, body: memoryview) -> Frame | None:
-        """Buffer a chunk of a large body. Return the complete frame if this was the last chunk."""
+        """Buffer a chunk of a large body. Return the whole frame, or None if `kind` has the MORE bit set."""
         if self._chunks and kind & ~MORE != self._chunks_kind:
             raise ProtocolError("new frame received before the previous one is complete")
         self._chunks += body

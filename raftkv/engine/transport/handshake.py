@@ -320,7 +320,7 @@ class Authenticator:
     def __init__(
         self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
     ) -> None:
-        """Prepare to authenticate one connection with the secrets in `keyring`.
+        """Prepare to authenticate one connection with `keyring`. `is_dialer` is True on the connecting side.
 
         All signatures cover the listener's random `challenge` message and, with TLS, its `certificate`.
         """
@@ -348,7 +348,8 @@ class Authenticator:
     def read(self, kind: int, body: Buffer) -> bytes | None:
         """Verify a frame body and return its payload, or None if it is not signed with an accepted secret.
 
-        Sets `secret` on success. Raises ProtocolError if the body is malformed.
+        The signature also covers the frame type `kind`. Sets `secret` on success. Raises ProtocolError if the
+        body is malformed.
         """
         signed = decode_struct(SignedMessage, body)
         if not self._is_dialer:

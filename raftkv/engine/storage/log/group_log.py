@@ -49,7 +49,7 @@ class GroupLog:
     """The group's log and hard state. Implements the Raft core's `LogReader`."""
 
     def __init__(self, writes: LogWrites) -> None:
-        """Find both ends of the log and verify the latest entries. Raises LogCorrupted, StorageFailure."""
+        """Find both ends of the log. Raises LogCorrupted if they are bad, StorageFailure on I/O errors."""
         self._database = writes.database
         #: Total size of the entries that were written since the log was opened.
         self.appended_bytes = 0
@@ -164,7 +164,7 @@ class GroupLog:
     def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
         """Return the entries in [first, end), up to `bytes_max` payload bytes but at least one entry.
 
-        Raises Compacted, LogCorrupted and StorageFailure.
+        Raises Compacted if `first` was compacted, LogCorrupted for a bad entry, StorageFailure on I/O errors.
         """
         if first < self.first_index:
             raise Compacted(self.first_index)

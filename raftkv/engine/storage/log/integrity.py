@@ -89,7 +89,7 @@ def _recoverable(
     """Return (count, cut): how many puts and deletes precede the log's first lost write, and where they end.
 
     `cut` maps WAL file names to the lengths to truncate them to. It is empty if no write follows a lost one.
-    Also verifies the checksums of about `table_bytes` of SST files.
+    `wal_sizes` maps them to their current lengths. Also verifies about `table_bytes` of SST files.
     """
     wals = list(wal_sizes)
     with open_read_only(

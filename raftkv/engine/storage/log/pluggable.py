@@ -133,7 +133,7 @@ class BufferedLog:
     def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
         """Return the entries in [first, end), up to `bytes_max` payload bytes but at least one entry.
 
-        Raises Compacted, LogCorrupted and StorageFailure.
+        Raises Compacted if `first` was compacted, LogCorrupted for a bad entry, StorageFailure on I/O errors.
         """
         if first < self.first_index:
             raise Compacted(self.first_index)
@@ -202,10 +202,7 @@ class BufferedLog:
         """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
     def reclaim(self, _is_low: bool = False) -> None:
-        """Delete compacted entries from the storage now, instead of at the next sync.
-
-        Raises StorageFailure.
-        """
+        """Delete compacted entries now instead of at the next sync. Raises StorageFailure on I/O errors."""
         with self._write_lock:
             if self._stored_boundary != self.boundary and not self._is_closed:
                 self._write()
@@ -309,7 +306,7 @@ def entry_bytes(entry: Entry) -> int:
 
 @contextmanager
 def _storage_failures(action: str) -> Iterator[None]:
-    """Convert any exception to StorageFailure, because each database has its own exception types."""
+    """Convert any exception from a storage backend to a StorageFailure that says "<action> failed"."""
     try:
         yield
     except StorageFailure:

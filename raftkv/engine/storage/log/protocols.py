@@ -26,7 +26,7 @@ class AnyLogStore(Protocol):
     """The open database that holds a Raft log. See `LogStore` for details."""
 
     def log(self) -> AnyGroupLog:
-        """Return the log, always the same object. Raises LogCorrupted, StorageFailure."""
+        """Return the store's only log. Raises LogCorrupted on corruption, StorageFailure on I/O errors."""
 
     def sync(self) -> None:
         """Make all earlier writes durable. Blocks; may run on a thread. Raises StorageFailure."""

@@ -66,7 +66,7 @@ def hard_state_row(hard_state: HardState) -> bytes:
 
 
 def hard_state_of(row: bytes | None) -> HardState:
-    """Decode the hard state row. A missing row yields the initial hard state. Raises LogCorrupted."""
+    """Decode the hard state row, or return the initial state for None. Raises LogCorrupted if invalid."""
     return HardState() if row is None else HardState(*_pair_of(row, "current_term and voted_for"))
 
 
@@ -76,7 +76,7 @@ def boundary_row(boundary: EntryId) -> bytes:
 
 
 def boundary_of(row: bytes | None) -> EntryId:
-    """Decode the id of the last compacted entry. A missing row yields (0, 0). Raises LogCorrupted."""
+    """Decode the last compacted entry's id, or return (0, 0) for None. Raises LogCorrupted if invalid."""
     return EntryId(0, 0) if row is None else EntryId(*_pair_of(row, "the last compacted entry"))
 
 

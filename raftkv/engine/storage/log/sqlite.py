@@ -84,14 +84,14 @@ class SqliteLog:
             self._opened = stack.pop_all()
 
     def load(self) -> StoredLog:
-        """Return the log metadata stored by the last write. Raises LogCorrupted, StorageFailure."""
+        """Return the log metadata. Raises LogCorrupted if it is corrupt, StorageFailure on other errors."""
         with self._failures("reading"):
             return self._read_summary(self._reader)[1]
 
     def write(self, change: LogChange) -> int:
         """Apply the change in one durable transaction, and return the database size in bytes.
 
-        Raises LogCorrupted, StorageFailure.
+        Raises LogCorrupted if the database is corrupt, and StorageFailure on other errors.
         """
         run = self._writer.execute
         with self._failures("writing"):
@@ -110,7 +110,7 @@ class SqliteLog:
             return _size_bytes(self._writer)
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
-        """Yield the stored entries in [first, end), in order. Raises LogCorrupted, StorageFailure."""
+        """Yield the entries [first, end). Raises LogCorrupted on corruption, StorageFailure on I/O errors."""
         query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
         with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
             for index, row in rows:

@@ -111,7 +111,7 @@ class LogWrites:
             raise self.failure
 
     def _failed(self, action: str, error: Exception) -> StorageFailure:
-        """Mark the log as failed because of `error`. Return its first failure, for the caller to raise."""
+        """Mark the log as failed because the operation `action` raised `error`. Return its first failure."""
         failure = failure_of(action, error)
         assert isinstance(failure, StorageFailure), f"{action}: a stalled write failed instead of blocking"
         if is_data_lost(failure):  # RocksDB reports corruption found by a compaction here

@@ -35,7 +35,7 @@ class Snapshot:
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Read a byte range of a snapshot file.
 
-        Raises ProtocolError for an invalid range, since ranges come from peers, and StorageFailure.
+        Raises ProtocolError for an invalid range (ranges come from peers), and StorageFailure on I/O errors.
         """
         if not self.has_range(name, offset, length):
             raise ProtocolError(

@@ -52,6 +52,9 @@ def verify_table(path: Path, *, scratch: Path | None) -> None:
 
 
 def verify_tables(directory: Path, *, scratch: Path) -> None:
-    """Verify the block checksums of all SST files in a closed database. Raises StorageFailure."""
+    """Verify the block checksums of all SST files in a closed database, with temporary files in `scratch`.
+
+    Raises StorageFailure if a file is corrupt or unreadable.
+    """
     for path in sorted(directory.glob("*.sst")):
         verify_table(path, scratch=scratch)
