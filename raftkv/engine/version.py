@@ -53,7 +53,7 @@ def newest_cluster_version() -> int:
 
 
 def own_cluster_version(version_max: int) -> int:
-    """Return the cluster version that a node reports to its peers, given its `cluster_version_max`."""
+    """Return the latest cluster (data format) version that this release supports, at most `version_max`."""
     return min(newest_cluster_version(), version_max)
 
 

@@ -111,7 +111,8 @@ class StreamParser:
         """Prepare to parse the replication stream from the position after `last`, the last imported step.
 
         `is_alone` is True for a standalone source, and False for one master of a Redis Cluster. FUNCTION
-        commands are skipped unless `has_functions` is set.
+        commands are skipped unless `has_functions` is set. An argument over `string_bytes_max` fails the
+        import.
         """
         self._parser = hiredis.Reader()
         self._offset = last.offset

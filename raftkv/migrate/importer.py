@@ -597,7 +597,8 @@ async def _watch(
 ) -> None:
     """Report replication lag periodically, and raise ImportEnded when another process ends the import.
 
-    Polling is needed because an importer sends no requests to the cluster while its source is idle.
+    The lag is summed over `parts`, the importers of the source's masters. Polling is needed because an
+    importer sends no requests to the cluster while its source is idle.
     """
     lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
     last_sample_s = time.monotonic()

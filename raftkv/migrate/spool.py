@@ -59,7 +59,7 @@ class Spool:
     """
 
     def __init__(self, directory: Path, part: str, import_id: bytes) -> None:
-        """Open or create the spool files named `part`, discarding data from any other import.
+        """Open or create the spool files named `part`, discarding data from imports other than `import_id`.
 
         Raises AdminError or OSError if the files are in use or cannot be opened.
         """

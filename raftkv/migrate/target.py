@@ -178,10 +178,10 @@ class TargetCluster:
         after: ImportPosition,
         arguments: list[bytes | int],
     ) -> None:
-        """Apply a batch on shard `number`, and atomically advance its import position to `after`.
+        """Apply the commands in `arguments` on shard `number`, atomically moving its position to `after`.
 
-        `part` names the source master or file that the position refers to. Raises PositionMoved if another
-        importer has moved the position from `before`, and Refused if the shard rejects the batch.
+        `part` names the source master or file that this import position refers to. Raises PositionMoved if
+        another importer has moved the position from `before`, and Refused if the shard rejects the batch.
         """
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
         await self._call(number, "APPLY", import_id, part, *positions, *arguments)

@@ -57,7 +57,10 @@ class RaftLog:
     )
 
     def __init__(self, reader: LogReader, *, applied: EntryId, cache_bytes_max: int) -> None:
-        """Open a durable log whose entries up to `applied` are known to be committed."""
+        """Open a durable log whose entries up to `applied` are known to be committed.
+
+        Recent entries are cached in memory up to `cache_bytes_max`, which unapplied entries may exceed.
+        """
         self._reader = reader
         #: Last entry of the snapshot that replaced the log, if any. Until the driver has installed the
         #: snapshot, the reader still returns the old log.

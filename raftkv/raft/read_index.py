@@ -133,7 +133,7 @@ def refuse_follower_reads(state: RaftState) -> None:
 
 
 def _request_from_leader(state: RaftState, context: int) -> None:
-    """Send a ReadIndexRequest to the leader."""
+    """Send a ReadIndexRequest to the leader. `context` is the caller's id for the read."""
     waiting = state.follower_reads
     if len(waiting) >= state.config.pending_reads_max:
         # Reject the oldest read: its request or reply was probably lost.
@@ -148,7 +148,7 @@ def _request_from_leader(state: RaftState, context: int) -> None:
 def _add_read(state: RaftState, requester: int, context: int) -> None:
     """Leader: queue a ReadIndex request until a quorum acknowledges a heartbeat sent after it arrived.
 
-    `requester` is the requesting node's id. The request is rejected if too many are pending.
+    `context` is the id that node `requester` gave the request. It is rejected if too many are pending.
     """
     leader = state.leading()
     if len(leader.reads) >= state.config.pending_reads_max:

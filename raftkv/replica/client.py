@@ -302,7 +302,7 @@ class Blocking(Generic[S]):
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, retention: timedelta = _RETENTION) -> BlockingOnce[S]:
-        """Return a blocking client bound to this idempotency key. Its `apply` takes effect at most once."""
+        """Return a blocking client whose `apply` takes effect at most once per `key` within `retention`."""
         return BlockingOnce(self, key, retention)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:

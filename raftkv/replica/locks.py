@@ -28,7 +28,7 @@ class Locks(State):
 
     @command
     def acquire_lock(self, name: str, owner: str, seconds: float) -> int | None:
-        """Acquire or renew a lock for `seconds`. Return its fencing token, or None if it is taken."""
+        """Acquire or renew `owner`'s lock for `seconds`. Return its fencing token, or None if it is taken."""
         if name not in self.lock_holders:
             self.last_lock_token += 1
             self.lock_holders[name] = owner, self.last_lock_token

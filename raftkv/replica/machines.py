@@ -367,7 +367,7 @@ class ByteMachine(LibraryMachine):
         super().__init__(store)
 
     def reload(self) -> None:
-        """Restore the user's machine from the stored snapshot, if there is one."""
+        """Restore the application's state machine from the snapshot on disk, if there is one."""
         super().reload()
         snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
         if self.applied.index and not self._store.corruption:
@@ -382,8 +382,10 @@ class ByteMachine(LibraryMachine):
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, available_bytes: int) -> None:  # noqa: ARG002
-        """Start building a log entry. A command larger than `available_bytes` will fail with NotDone."""
-        # `may_add` is ignored, because `Writes.submit` already enforces it.
+        """Start building a log entry. A command larger than `available_bytes` will fail with NotDone.
+
+        `may_add`, whether the state may grow, is ignored because `Writes.submit` already enforces it.
+        """
         self._available_bytes = available_bytes
         self._commands = []
         self._size_bytes = 0
@@ -421,7 +423,7 @@ class ByteMachine(LibraryMachine):
         return EntryChanges(commands=commands), self._size_bytes
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
-        """Run the commands of a committed entry on the user's machine. An exception stops the replica."""
+        """Run the commands of a committed entry on the state machine. An exception stops the replica."""
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         commands = payload.changes.commands
         self._commands_left -= len(commands)
@@ -436,7 +438,7 @@ class ByteMachine(LibraryMachine):
         return [self._results[reply] if isinstance(reply, int) else reply for reply in answer.replies]
 
     def store(self) -> int:
-        """Store a snapshot of the user's machine if enough commands were applied since the previous one.
+        """Store a snapshot of the state machine if enough commands were applied since the previous one.
 
         Return the number of RocksDB range deletions: 1 if the stored snapshot was replaced, otherwise 0.
         """
@@ -452,7 +454,7 @@ class ByteMachine(LibraryMachine):
         return 1
 
     def maybe_store_all(self) -> bool:
-        """Write a snapshot of the user's machine to disk now. Return False if disk writes are stalled."""
+        """Write a snapshot of the state machine to disk now. Return False if disk writes are stalled."""
         self._commands_left = 0
         try:
             self.store()

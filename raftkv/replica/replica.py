@@ -47,7 +47,10 @@ class _Watched:
     uses_now: bool = False
 
     def due_ns(self, applied_index: int) -> int:
-        """Return the monotonic time at which the watched function must be reevaluated, or NEVER_NS."""
+        """Return the monotonic time at which the watched function must be reevaluated.
+
+        This is NEVER_NS if it last ran at `applied_index` and does not read the current time.
+        """
         if self.index != applied_index:
             return self.called_ns + _POLL_NS
         return self.called_ns + _TIMED_POLL_NS if self.uses_now else NEVER_NS
@@ -99,10 +102,10 @@ class Replica(ClusterMember, Commands[S]):
 
     @classmethod
     def configured(cls, kind: type[S], source: Mapping[str, object] | str | Path) -> Self:
-        """Create a replica from a mapping of arguments, or from a TOML, YAML or INI configuration file.
+        """Create a replica of the State class `kind` from a mapping of arguments or a configuration file.
 
-        YAML requires PyYAML. In an INI file, use a `[replica]` section. Raises ValueError if the
-        configuration is invalid, and OSError if the file cannot be read.
+        The file may be TOML, YAML (requires PyYAML), or INI with a `[replica]` section. Raises ValueError if
+        the configuration is invalid, and OSError if the file cannot be read.
         """
         return cls(kind, **arguments_in(source))
 
@@ -324,7 +327,7 @@ class ByteReplica(ClusterMember):
     async def catch_up(self) -> None:
         """Wait until the local state machine has applied all previously acknowledged commands.
 
-        Call this before reading from the machine to make the read linearizable. Raises NotDone in the same
-        cases as `Replica.read`.
+        Call this before reading from the state machine to make the read linearizable. Raises NotDone in the
+        same cases as `Replica.read`.
         """
         await self._catch_up()

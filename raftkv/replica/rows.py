@@ -119,7 +119,7 @@ class RowView:
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
     def expired_count(self, table_row: bytes, time_ms: int) -> int:
-        """Return how many entries of a table have expired as of `time_ms` but are not deleted yet."""
+        """Count the undeleted entries that expired by `time_ms` in the table with key prefix `table_row`."""
         expired = () if self._stored is None else self._guarded(self._stored.expired(time_ms))
         return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in expired)
 

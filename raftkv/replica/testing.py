@@ -104,7 +104,7 @@ class Simulation:
     async def start_bytes(
         self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
     ) -> SimulatedCluster[ByteReplica]:
-        """Like `start`, but for `ByteReplica`. `make_machine` is called every time a replica starts.
+        """Start a cluster of `size` ByteReplicas, like `start`. Each calls `make_machine` on every startup.
 
         Equal states must produce identical snapshots, so sort any sets in `snapshot`.
         """

@@ -401,7 +401,7 @@ def _split(data: bytes) -> dict[_Label, bytes]:
 
 
 def _join(parts: dict[Any, bytes]) -> bytes:
-    """Assemble encoded parts into a MessagePack array or map. The inverse of `_split`."""
+    """Build a MessagePack array from {index: encoded item}, or a map from {encoded key: encoded value}."""
     if 0 in parts:
         return _encode(list(map(msgspec.Raw, parts.values())))
     header = bytes([0x80 | len(parts)]) if len(parts) < 16 else b"\xdf" + len(parts).to_bytes(4)

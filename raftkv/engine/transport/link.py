@@ -252,6 +252,7 @@ class Link:
         """Connect to `address` with the handshake message `hello`, and keep reconnecting until `close`.
 
         `on_refusal` is called whenever the peer refuses. If `ip` is set, it is dialed without a DNS lookup.
+        `duplicates` rejects a second process that runs with the peer's node id.
 
         `urgent` is the link that carries heartbeats to the same peer. After a connect timeout, this link does
         not retry until `urgent` is connected, so that a CPU-starved peer is not overloaded with concurrent

@@ -74,7 +74,7 @@ class MemoryNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
-        """Connect `protocol` to `address` from a default host. Raises OSError if nothing listens there."""
+        """Connect `protocol` to `address`, ignoring `ip` and `tls`. Raises OSError if nothing listens."""
         await self.host("unnamed").connect(address, ip, protocol, tls)
 
 

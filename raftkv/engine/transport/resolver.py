@@ -167,7 +167,7 @@ class Resolver:
         return tuple((host, self._names[host].suggested) for _, host in moved[-_MOVES_MAX:])
 
     def adopt_moves(self, moves: tuple[HostMove, ...]) -> None:
-        """Merge the IP address changes that a peer observed, unless this node has newer information.
+        """Merge `moves`, the IP address changes that a peer observed, unless this node has newer ones.
 
         This lets two nodes find each other through a third after both their IP addresses have changed.
         """

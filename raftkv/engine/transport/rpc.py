@@ -74,8 +74,9 @@ async def call(
 ) -> None:
     """Open an authenticated RPC connection to a node, and return after `protocol.connection_made`.
 
-    Raises OSError (including TimeoutError) if the node is unreachable, Refused if the handshake fails, and
-    ValueError if `tls` is given but `network` does not support it.
+    The node must accept one of the cluster `secrets`. Raises OSError (including TimeoutError) if it is
+    unreachable, Refused if the handshake fails, and ValueError if `tls` is given but `network` does not
+    support it.
     """
     limited_log = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
     context = Context(network or TcpNetwork(), TransportLimits(), limited_log, Random(0))

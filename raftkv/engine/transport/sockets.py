@@ -27,7 +27,7 @@ _REMAINING_BYTES_MAX: Final = 1 << 20
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
-    """Set TCP_NODELAY, keepalive and TCP_USER_TIMEOUT, so that a dead peer is detected within seconds."""
+    """Set TCP_NODELAY, keepalive and TCP_USER_TIMEOUT (`unacked_ms_max`) to detect a dead peer quickly."""
     _keep_alive(
         transport,
         TCP_NODELAY=1,
@@ -184,7 +184,7 @@ class PeerTimer:
 
 @contextlib.asynccontextmanager
 async def peer_timeout(seconds: float) -> AsyncIterator[None]:
-    """Like `asyncio.timeout`, but without counting stalls of the local event loop. Raises TimeoutError."""
+    """Like `asyncio.timeout`, but stalls of the local event loop do not count toward `seconds`."""
     async with asyncio.timeout(None) as timeout:
         timer = PeerTimer(seconds, lambda: timeout.reschedule(0))
         try:

@@ -407,7 +407,7 @@ class Transport:
     def send_request(
         self, address: Address, kind: int, body: bytes, on_response: Callable[[bytes | str], None]
     ) -> None:
-        """Send a request in the background. `on_response` receives the response bytes or an error string."""
+        """Send a request to the remote handler `kind`. `on_response` later gets bytes or an error string."""
 
         async def exchange() -> None:
             try:

@@ -211,7 +211,7 @@ def shard_refusal(
     """Return an error if this shard must not run the data command, else None.
 
     The usual reasons are keys that span slots or belong to another shard, an unavailable shard, and a
-    standalone client that uses the sharded database 0.
+    non-cluster client (`is_standalone`) that uses the sharded database 0.
     """
     # The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave
     # the pages of a collection in the old slot, and the patterns of SORT could read any slot.

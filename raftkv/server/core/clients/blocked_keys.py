@@ -65,7 +65,7 @@ class BlockedClient:
     ) -> None:
         """Create a blocked client. `wanted` pairs each key with the kind of data that it waits for.
 
-        `rest` are the request's other arguments. They only count toward the client's memory.
+        `wake` is called when it may try to pop. `rest`, the other arguments, only count toward its memory.
         """
         self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
         self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))

@@ -455,7 +455,8 @@ class Client:
     def _dispatch(self, specs: Specs, batch: list[list[bytes]], size_bytes: int, is_followed: bool) -> int:
         """Start a batch of requests, and block the client if needed. Return how many requests have started.
 
-        `is_followed` is True if more pipelined requests are about to start after this batch.
+        `is_followed` is True if more pipelined requests are about to start after this batch. `size_bytes` is
+        an upper bound on the batch's size, or 0 if unknown.
         """
         spec = specs[0]
         if spec.is_compound:

@@ -60,7 +60,10 @@ _MONITORS_MAX: Final = 16
 def run_for_script(
     node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
 ) -> Reply:
-    """Return the reply to a script's node-local command, such as INFO. Raises CommandError if it fails."""
+    """Return the reply to a script's node-local command, such as INFO. Raises CommandError if it fails.
+
+    `is_standalone` is True if the script's client is in non-cluster mode.
+    """
     outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone, is_script=True), args)
     assert not isinstance(outcome, Suspended | LateReply), f"{spec.name!r} waits"
     return outcome.run() if isinstance(outcome, Sliced) else outcome

@@ -430,7 +430,7 @@ class PubSub:
         return bool(late)
 
     def publish_events(self, messages: list[list[bytes]]) -> None:
-        """Send keyspace or Sentinel events to this node's subscribers. Other nodes send their own."""
+        """Send keyspace or Sentinel [channel, message] events to local subscribers. Peers send their own."""
         if not self.subscriptions.size_bytes:
             return
         if self._events_bytes > _QUEUE_BYTES_MAX:
@@ -480,7 +480,7 @@ class PubSub:
         return True
 
     def count_receivers(self, channel: bytes, *, is_shard: bool, all_nodes: bool = False) -> int:
-        """Return the number of receivers that a message would have on this node.
+        """Return the number of receivers that a PUBLISH, or SPUBLISH if `is_shard`, would have on this node.
 
         With `all_nodes`, add the receivers that the peers last reported.
         """

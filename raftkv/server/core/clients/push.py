@@ -53,7 +53,7 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
 def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
     """Tell a tracking client, or its REDIRECT target, to drop `keys` from its cache. None means all keys.
 
-    In RESP2, only a subscribed REDIRECT target can be notified.
+    `push_buffers` is keyed by client id. In RESP2, only a subscribed REDIRECT target can be notified.
     """
     if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
         return

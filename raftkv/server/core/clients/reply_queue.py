@@ -168,7 +168,8 @@ class ReplyQueue:
         """Hide cluster-only errors from a client of the standalone port, which expects a standalone Redis.
 
         Close the connection instead of sending an error that reports an outage. In `datas`, the encoded form
-        of `replies`, replace each "permissions changed" error with a plain ERR.
+        of `replies`, replace each "permissions changed" error with a plain ERR. `first_seq` is the first
+        reply's sequence number.
         """
         self._must_hide = False
         for position, reply in enumerate(replies):

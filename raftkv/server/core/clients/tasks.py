@@ -210,7 +210,7 @@ class Task:
     # -- operations available to a task -----------------------------------------------------
 
     def redirect(self, key: bytes, *, is_write: bool) -> None:
-        """Raise CommandError with MOVED if the client has to send its request to the leader."""
+        """Raise CommandError with MOVED if the request must go to the leader. READONLY exempts reads."""
         if self.session.is_readonly and not is_write:
             return
         if moved := self.context.redirect(self.session, slot_of(key)):

@@ -255,7 +255,7 @@ def _highest(union: int, ranks: bytes) -> int:
 
 
 def _estimate(ranks: bytes) -> int:
-    """Estimate the cardinality from the registers, using algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
+    """Estimate the cardinality from the registers `ranks` (algorithm 6 of Otmar Ertl, arXiv:1702.01284)."""
     counts = [ranks.count(rank) if rank in ranks else 0 for rank in range(_RANK_MAX + 1)]
     if counts[0] == _REGISTERS:
         return 0

@@ -149,7 +149,10 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read_copy_options(words: list[bytes], *, db: int, is_standalone: bool = True) -> tuple[int, bool]:
-    """Parse the options of COPY. Return the target database (`db` by default), and True for REPLACE."""
+    """Parse the options of COPY. Return the target database (`db` by default), and True for REPLACE.
+
+    In cluster mode (not `is_standalone`), a DB option other than 0 raises CommandError.
+    """
     replaces = False
     rest = iter(words)
     for word in rest:

@@ -164,7 +164,10 @@ def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False
 
 
 def on_sort_ro(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
-    """SORT_RO, and SORT without STORE: return the sorted elements, yielding so other commands can run."""
+    """SORT_RO, and SORT without STORE: return the sorted elements, yielding so other commands can run.
+
+    With `is_in_script`, a set is sorted alphabetically even with BY nosort, as in Redis.
+    """
     return (yield from _sorted_items(keyspace, args[1], _read_options(args), is_in_script))
 
 
