@@ -132,6 +132,7 @@ class ClusterClient:
 
         `timeout_seconds` is the overall timeout, including retries. `reporter` receives the reason for each
         retry. With `waits_for_start`, requests are retried even if no node has ever responded.
+        `login` holds the credentials, and `pool` is another client's connection pool to share.
         """
         #: All known nodes, in the order in which they are tried.
         self.nodes = list(dict.fromkeys(nodes))
@@ -184,7 +185,10 @@ class ClusterClient:
     async def pipeline(
         self, node: Address, *requests: bytes, seconds_max: float = _REPLY_SECONDS
     ) -> list[Any]:
-        """Send encoded requests over one connection. Error replies are returned as hiredis.ReplyError."""
+        """Send encoded requests over one connection. Error replies are returned as hiredis.ReplyError.
+
+        Raises NodeUnavailable if the node is unreachable, denies access, or takes longer than `seconds_max`.
+        """
         pool = self._pool
         idle = pool.idle[node, self.login]
         while idle and not idle[-1].is_connected:
@@ -205,7 +209,7 @@ class ClusterClient:
         return replies
 
     async def on_node(self, node: Address, *words: Word, seconds_max: float = _REPLY_SECONDS) -> Any:
-        """Send a command to one node, and return its reply."""
+        """Send a command to one node with timeout `seconds_max`. Return its reply; errors raise Refused."""
         (reply,) = await self.pipeline(node, encode_request(*words), seconds_max=seconds_max)
         if isinstance(reply, hiredis.ReplyError):
             raise Refused(reply)
@@ -220,8 +224,8 @@ class ClusterClient:
     ) -> tuple[dict[Address, Any], dict[Address, NodeUnavailable]]:
         """Send a command to all known nodes concurrently. Return the replies and failures, in node order.
 
-        With `reply_type`, the replies are decoded from JSON. Once a reply satisfies `is_sufficient`, the
-        remaining nodes have one more second to respond. Slower nodes are omitted from both results.
+        With `reply_type`, the replies are decoded from JSON. `seconds_max` is the per-node timeout. Once a
+        reply satisfies `is_sufficient`, nodes that take more than another second are omitted from the result.
         """
         nodes = list(self.nodes)
         replies = {}
@@ -311,7 +315,7 @@ class ClusterClient:
         """Fetch and return the member list from any node, and add the members to the known nodes.
 
         A reply that has no member in common with earlier replies is ignored and the next node is tried,
-        because another cluster has taken over that address.
+        because another cluster has taken over that address. Each attempt times out after `seconds_max`.
         """
         while True:
             try:

@@ -47,7 +47,8 @@ async def add(
 ) -> MemberRow:
     """Add the node at `address` to the cluster, optionally replacing the voter `replaced_id`.
 
-    Return the new member once it is a voter (or a caught-up learner) and any replaced member is removed.
+    Return the new member once it is a voter (with `is_learner`, a caught-up learner) and any replaced member
+    is removed. `address` has the node's client port, and `peer_port` is its Raft port.
     """
     words = ["ADD"] if replaced_id is None else ["REPLACE", str(replaced_id)]
     words += ["LEARNER"] * is_learner + [address.host, str(address.port), "PEERPORT", str(peer_port)]
@@ -100,7 +101,7 @@ async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
 
 
 async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
-    """Promote a learner if it has caught up. Return True if it was promoted. Raises AdminError."""
+    """Promote a learner if it has caught up, and return True if so. Other rejections raise Refused."""
     if row.role != "learner":  # the leader promotes a staged learner automatically
         return False
     try:
@@ -112,7 +113,7 @@ async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
 
 
 async def remove(cluster: ClusterClient, node_id: int) -> bool:
-    """Remove a member. Return False if it was already removed. Raises AdminError."""
+    """Remove a member. Return False if it was already removed. Raises AdminError on rejection or timeout."""
     was_asked = False
     while True:
         await cluster.members()

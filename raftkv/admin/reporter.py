@@ -15,6 +15,7 @@ class Reporter:
         """Report that `done` of `total` units of a task are complete. `total` is 0 if it is unknown.
 
         Calls with the same `task` update one progress bar. `unit` is `BYTES`, or a plural such as "keys".
+        `detail` is status text to show after the count.
         """
 
     def message(self, text: str) -> None:

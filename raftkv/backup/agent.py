@@ -363,10 +363,10 @@ class _Run:
     async def _retry(
         self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
     ) -> None:
-        """Call `step` until it succeeds. `subject` names the shard or cluster in log messages.
+        """Call `step` until it succeeds, with exponential backoff of up to `pause_s_max` seconds.
 
-        Raises AdminError if a one-time backup runs out of attempts or cannot access the archive, or if a
-        continuous backup cannot access the archive at startup.
+        `subject` names the shard or cluster in logs. Raises AdminError if a one-time backup runs out of
+        attempts or cannot access the archive, or if a continuous backup cannot access it at startup.
         """
         pause_s = _RETRY_SECONDS
         failures_count = 0

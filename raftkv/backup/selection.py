@@ -104,7 +104,7 @@ class Selection:
         self._all_groups = groups
 
     def restore_point_of(self, shard: int) -> RestorePoint:
-        """Return the restore point for one shard. Raises ArchiveError."""
+        """Return the restore point for one shard. Raises NotRestorable if it is missing or ambiguous."""
         group = self._group_of(shard)
         if self.target != RestoreTarget():
             return group.locate(self.target)

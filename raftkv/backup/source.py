@@ -139,7 +139,10 @@ class Download:
             raise NodeUnavailable(str(self._node), f"sent an invalid snapshot: {error}") from None
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Read up to 4 MB of a snapshot file. Blocks, so call it off the event loop. Raises AdminError."""
+        """Download up to 4 MB of a snapshot file. Blocks, so call it off the event loop.
+
+        Raises AdminError if the download was canceled or the node does not send exactly `length` bytes.
+        """
         if self._is_closed:
             raise AdminError("the snapshot download was canceled")
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()

@@ -263,7 +263,7 @@ def _run(
 
 
 def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
-    """Parse a member's id or address. Raises ConfigError."""
+    """Parse a member's id or address. If it is neither, raise ConfigError naming the argument `source`."""
     if re.fullmatch(r"[1-9][0-9]{0,9}", text):
         return int(text)
     try:
@@ -273,7 +273,7 @@ def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
 
 
 def _listed_in(texts: list[str]) -> tuple[Member, ...]:
-    """Parse addresses in the format of the `members` setting. Raises ConfigError."""
+    """Parse addresses in the format of the `members` setting. Raises ConfigError if the input is invalid."""
     try:
         listed = Members().parse(",".join(texts))
     except ValueError as refusal:
@@ -286,7 +286,7 @@ def _listed_in(texts: list[str]) -> tuple[Member, ...]:
 
 
 def _joining_node_of(text: str) -> tuple[Address, int]:
-    """Parse HOST:PORT[@PEER_PORT] into a client address and a peer port. Raises ConfigError."""
+    """Parse HOST:PORT[@PEER_PORT] into a client address and a peer port. Raises ConfigError if invalid."""
     try:
         host, port, peer_port = parse_address(text)
     except ValueError as refusal:

@@ -96,7 +96,8 @@ def _opened_source(
     """Resolve the SOURCE argument `text`, and yield (RDB file or server, description of the backup).
 
     A backup archive is exported to a temporary RDB file in `directory`, and described as "URL --at POINT"
-    plus any --match options. For other sources, the description is empty.
+    plus any --match options. For other sources, the description is empty. `globs`, `at` and `cluster` are the
+    --match, --at and --cluster options, which select an archive's keys, restore point and cluster.
     """
     from raftkv.backup.archive.archive import is_archive
     from raftkv.migrate.source import source_of

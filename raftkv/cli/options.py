@@ -269,14 +269,14 @@ def with_options(**defaults: object) -> Callable[[_Command], _Command]:
 
 
 def duration_ms_of(text: str, *, option: str) -> int:
-    """Parse a duration such as 14d. Raises ConfigError."""
+    """Parse a duration such as 14d. If it is invalid, raise ConfigError naming the flag `option`."""
     if not (found := re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)):
         raise ConfigError(f"expected a duration such as 90s, 30m, 12h or 14d, not {text!r}", source=option)
     return int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]] * 1000
 
 
 def rate_bytes_of(text: str, *, option: str) -> int:
-    """Parse a size per second such as 64mb, or 0 for no limit. Raises ConfigError."""
+    """Parse a size per second such as 64mb (0: no limit). If invalid, raise ConfigError naming `option`."""
     try:
         # The minimum catches a forgotten unit.
         return 0 if text == "0" else int(Size(64 << 10, 1 << 40).parse(text))

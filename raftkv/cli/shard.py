@@ -290,7 +290,7 @@ def parse_weights(texts: list[str]) -> dict[int, float]:
 
 
 def parse_slots(text: str) -> SlotRanges:
-    """Parse slots such as `0-99,200`. Raises ConfigError."""
+    """Parse slots such as `0-99,200`. Raises ConfigError if the input is invalid."""
     from raftkv.server.core.keyspace.ownership import union
 
     ranges = []

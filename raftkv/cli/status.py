@@ -26,7 +26,7 @@ _ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", N
 
 
 def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
-    """Print the cluster status. Return True if it is available for reads and writes. Raises AdminError."""
+    """Print cluster status. Return True if reads and writes work. Raises AdminError if no node responds."""
 
     async def fetch(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
         group = await fetch_group_status(cluster)

@@ -200,8 +200,8 @@ class Node:
     async def _enter_cluster(self, on_waiting: Callable[[str], None]) -> None:
         """Listen for peers, and wait until this node has bootstrapped or joined the cluster.
 
-        While waiting for other nodes, call `on_waiting` repeatedly with the reason. Raises OSError,
-        DataDirRefused, StorageFailure.
+        While waiting for other nodes, call `on_waiting` repeatedly with the reason. Raises OSError if it
+        cannot listen, DataDirRefused if the data directory is unusable, and StorageFailure on a disk error.
         """
         transport = self._transport = make_transport(self.config, self._secrets, self._environment)
         await transport.listen()
@@ -277,7 +277,7 @@ class Node:
     def _open_files(self) -> None:
         """Open the directory, the log and the state, and reconcile them after a crash.
 
-        Raises DataDirRefused, StorageFailure.
+        Raises DataDirRefused if this node must not use the directory, and StorageFailure on a disk error.
         """
         config = self.config
         environment = self._environment
@@ -344,7 +344,7 @@ class Node:
 
         Return without rejoining if the old files become readable, or if rejoining is not possible now and the
         caller should retry. Raises DataDirRefused if the node must not rejoin, and StorageFailure on a disk
-        error.
+        error. `on_waiting` is called with the reason why the node has not been admitted yet.
         """
         path = self._handle.path
         try:

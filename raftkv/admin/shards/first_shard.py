@@ -124,7 +124,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 async def init_and_wait(cluster: ClusterClient) -> None:
-    """Convert a cluster into shard 1, and wait until it is ready for slot migration. Raises AdminError."""
+    """Convert a cluster into shard 1, and wait until slots can migrate. Raises AdminError if that stalls."""
     await init(cluster)
     leader = client_of(cluster)
     last = None

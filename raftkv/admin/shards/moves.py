@@ -33,7 +33,7 @@ def client_of(
 ) -> ClusterClient:
     """Return a new client for `shard`, by default for the shard that `cluster` is connected to.
 
-    The client's timeout starts now, so each step of an operation, such as a batch of slots, gets its own.
+    Its timeout starts now and is capped at `seconds_max`, so each step of an operation gets its own.
     """
     nodes = [Address(*node) for node in shard.nodes] if shard else cluster.nodes
     return cluster.for_nodes(nodes, seconds_max=seconds_max)
@@ -49,7 +49,7 @@ async def fetch_leader_view(leader: ClusterClient) -> ClusterView:
 
 
 async def init(cluster: ClusterClient) -> None:
-    """Convert a cluster into shard 1. Idempotent. Raises AdminError."""
+    """Convert an unsharded cluster into shard 1. Idempotent. Raises AdminError on rejection or timeout."""
     await client_of(cluster).on_leader("RAFT", "SHARD", "INIT")
 
 
@@ -90,7 +90,8 @@ def _batches_of(slots: SlotRanges, size: int) -> Iterator[SlotRanges]:
 async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignores_clocks: bool) -> int:
     """Migrate `slots` from their current owners to shard `target`. Return how many had to move.
 
-    With `ignores_clocks`, clock skew between the shards does not cancel the migration. Raises AdminError.
+    With `ignores_clocks`, clock skew between the shards does not cancel the migration.
+    Raises AdminError if the migration fails or times out.
     """
     state = await fetch_leader_view(client_of(cluster))
     report = partial(cluster.reporter.progress, f"moving to shard {target}", unit="slots")
@@ -144,7 +145,7 @@ async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]
 
 
 async def spread(cluster: ClusterClient, shards_count: int) -> None:
-    """Give each shard of a new cluster an equal share of the slots. Raises AdminError."""
+    """Wait until a new cluster has `shards_count` shards, then give each an equal share of the slots."""
     await init(cluster)
     leader = client_of(cluster)
     while len((await fetch_leader_view(leader)).shards) < shards_count:

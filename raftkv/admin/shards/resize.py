@@ -23,7 +23,7 @@ _CONFIRM_SECONDS: Final = 30
 async def _settled_state(cluster: ClusterClient) -> ClusterView:
     """Wait until no migration is in progress, and return each shard's state as reported by its own leader.
 
-    A single node's slot map could be stale, which would make a plan move too many slots. Raises AdminError.
+    One node's slot map could be stale, making a plan move too many slots. Raises AdminError on timeout.
     """
 
     async def own_view(shard: ShardState) -> ShardState:
@@ -107,9 +107,10 @@ async def plan_removal(
 async def remove(
     cluster: ClusterClient, number: int, weights: Mapping[int, float], *, ignores_clocks: bool
 ) -> list[PlannedMove]:
-    """Migrate all slots off shard `number` and remove it. Return the moves performed. Raises AdminError.
+    """Migrate all slots off shard `number` and remove it. Return the moves performed.
 
     `weights` maps shard numbers to their relative share of slots. `ignores_clocks` tolerates clock skew.
+    Raises AdminError if a step is rejected or times out.
     """
     done: list[PlannedMove] = []
     while (planned := await plan_removal(cluster, number, weights)) is not None:
@@ -121,7 +122,7 @@ async def remove(
 
 
 async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
-    """Remove the empty shard `number`. Return False if it turns out to own slots. Raises AdminError."""
+    """Remove the empty shard `number`. Return False if it still owns slots. Raises AdminError on timeout."""
     first = find_shard(await fetch_leader_view(client_of(cluster)), FIRST_SHARD)
     leader = client_of(cluster, first, seconds_max=_CONFIRM_SECONDS)
     while number not in (state := await fetch_leader_view(leader)).removed:

@@ -37,9 +37,9 @@ async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview
 
 
 async def fetch_overview(cluster: ClusterClient, own: GroupStatus | None = None) -> Overview:
-    """Fetch the shard list from `cluster.node`, and return the status of all shards. Raises AdminError.
+    """Fetch the shard list from `cluster.node`, and return the status of all shards.
 
-    `own` is the status of that node's shard, if the caller already has it.
+    `own` is the status of that node's shard, if already known. Raises AdminError if the list is unavailable.
     """
     own = own or await fetch_group_status(cluster)
 

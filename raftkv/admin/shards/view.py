@@ -9,7 +9,7 @@ from raftkv.server.sharding.state.views import ClusterView
 
 
 async def fetch_view(cluster: ClusterClient) -> ClusterView | None:
-    """Return any node's view of all shards, or None if the cluster is not sharded. Raises AdminError."""
+    """Return any node's view of all shards, or None if unsharded. Raises AdminError if the request fails."""
     try:
         reply = await cluster.on_any("RAFT", "SHARDS")
     except Refused as refusal:

@@ -147,7 +147,7 @@ class ClusterArchive:
 
         Data that is already stored intact is not uploaded again. Each remaining file is fetched with `read`
         into a temporary directory and verified first. Raises SnapshotCorrupted if verification fails, and
-        StorageFailure on a local disk error.
+        StorageFailure on a local disk error. `on_bytes(done, total)` reports progress.
         """
         tag = self._keys.tag
         new_bytes = 0
@@ -494,12 +494,15 @@ class RestorePoint:
         return self.cluster.chunks(file, self.key_tag)
 
     def entries(self) -> Iterator[Entry]:
-        """Yield the entries after the snapshot, up to `position`. Raises ArchiveError."""
+        """Yield the entries after the snapshot, up to `position`. Raises ArchiveError if any is unusable."""
         return self.cluster.entries(self.timeline, Position.of(self.manifest), self.position)
 
 
 def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
-    """Map the byte offset of each 8 MB part of a snapshot file to the part's object name in the archive."""
+    """Map the byte offset of each 8 MB part of a snapshot file to the part's object name in the archive.
+
+    `key_tag` identifies the public keys that the file is encrypted with.
+    """
     return {
         offset: f"files/{file.digest.hex()}-{key_tag}-{offset // PART_BYTES}"
         for offset in range(0, file.size_bytes, PART_BYTES)

@@ -38,8 +38,8 @@ def write_object(store: Store, name: str, content: bytes) -> None:
 def read_object(store: Store, name: str, bytes_max: int) -> bytes:
     """Read an object, verify its checksum, and return its content without the header.
 
-    Raises ArchiveCorrupted if the object is missing, too large or corrupt, and ArchiveError if its format
-    version is unsupported or the store fails.
+    Raises ArchiveCorrupted if the object is missing, corrupt or larger than `bytes_max` plus overhead, and
+    ArchiveError if its format version is unsupported or the store fails.
     """
     stored = store.get(name, bytes_max + _OVERHEAD_BYTES)
     content = stored[_HEAD_BYTES:]

@@ -36,8 +36,9 @@ class Pruned:
 def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
     """Delete the snapshots and log segments that no restore point within the retention period needs.
 
-    The period is counted back from the latest restorable entry, or from `now_ms` if that is earlier, so that
-    neither a backup outage nor a single wrong clock makes backups expire early. Raises ArchiveError.
+    `retention_ms` is counted back from the latest restorable entry, or from `now_ms` if that is earlier, so
+    that neither a backup outage nor a single wrong clock makes backups expire early.
+    Raises ArchiveError if the archive cannot be read or modified.
     """
     pruned = Pruned()
     timelines = cluster.timelines()

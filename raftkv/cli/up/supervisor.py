@@ -202,7 +202,7 @@ class Supervisor:
         """Distribute the slots if the cluster is new and sharded. Return True if it is ready for clients.
 
         Requests go to `node_id`, a node of shard 1. A sharded cluster is ready once all reachable nodes agree
-        on the slot map.
+        on the slot map. `groups` has each shard's status, by shard number.
         """
         directory = self._directory
         shape = directory.shape

@@ -74,7 +74,7 @@ class Members(Kind):
         return isinstance(value, Sequence) and not isinstance(value, str)
 
     def check(self, raw: object) -> tuple[Member, ...]:
-        """Return the members for a list of addresses or tables, ordered by id. Raises ValueError.
+        """Return the members for a list of addresses or tables, ordered by id. Raises ValueError if invalid.
 
         Members without ids are numbered in the order of their addresses, so all nodes choose the same ids.
         """
@@ -88,7 +88,7 @@ class Members(Kind):
         return tuple(members)
 
     def parse(self, text: str) -> tuple[Member, ...]:
-        """Parse comma-separated addresses into members, ordered by id. Raises ValueError."""
+        """Parse comma-separated addresses into members, ordered by id. Raises ValueError if invalid."""
         return self.check([part.strip() for part in text.split(",") if part.strip()])
 
     def show(self, value: object) -> str:
@@ -151,7 +151,7 @@ def name_nodes(node_ids: Iterable[int]) -> str:
 
 
 def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, int]:
-    """Parse HOST:PORT[@PEER_PORT]. Return the host and both ports. Raises ValueError.
+    """Parse HOST:PORT[@PEER_PORT]. Return the host and both ports. Raises ValueError if the input is invalid.
 
     PEER_PORT defaults to PORT + 10000. With `for_clients`, the peer port is not range-checked.
     """

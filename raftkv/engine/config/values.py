@@ -55,13 +55,13 @@ class Kind:
         raise NotImplementedError
 
     def check(self, raw: object) -> Any:
-        """Validate a value from TOML, and return it as the setting's value. Raises ValueError."""
+        """Validate a value from TOML, and return it as the setting's value. Raises ValueError if invalid."""
         if not self.is_valid(raw):
             raise ValueError(f"must be {self.allowed}")
         return raw
 
     def parse(self, text: str) -> Any:
-        """Parse and validate a string, such as a command-line argument. Raises ValueError."""
+        """Parse and validate a string, such as a command-line argument. Raises ValueError if invalid."""
         return self.check(text)
 
     def show(self, value: object) -> str:
@@ -80,6 +80,7 @@ def setting_field(
 ) -> Any:
     """Return the dataclass field of a setting.
 
+    `kind` parses and validates its values. `scope` says which nodes, if any, a runtime change affects.
     `is_hidden` omits the setting from help, because it is meant for tests and experiments.
     `is_secret` omits it from `repr`, so that it never appears in logs.
     """
@@ -105,7 +106,7 @@ class Integer(Kind):
         return isinstance(value, int) and not isinstance(value, bool) and self.first <= value <= self.last
 
     def parse(self, text: str) -> Any:
-        """Parse decimal digits with an optional minus sign. Raises ValueError."""
+        """Parse decimal digits with an optional minus sign. Raises ValueError if invalid."""
         return self.check(int(text) if re.fullmatch(r"-?\d+", text) else text)
 
 
@@ -118,7 +119,7 @@ class Size(Integer):
         self.allowed = f"a size from {first} to {last} bytes, such as {first} or {example_mb}mb"
 
     def check(self, raw: object) -> Any:
-        """Convert a number, or a string with a unit, to a size in bytes. Raises ValueError.
+        """Convert a number, or a string with a unit, to a size in bytes. Raises ValueError if invalid.
 
         As in Redis and Kubernetes, k is 1000, while kb, Ki and KiB are 1024. The result is rounded down.
         """
@@ -131,7 +132,7 @@ class Size(Integer):
         return super().check(int(whole + fraction) * unit_bytes // 10 ** len(fraction))
 
     def parse(self, text: str) -> Any:
-        """Parse a number with an optional unit into a size in bytes. Raises ValueError."""
+        """Parse a number with an optional unit into a size in bytes. Raises ValueError if invalid."""
         return self.check(text)
 
 
@@ -150,7 +151,7 @@ class Number(Kind):
         return self.first <= value <= self.last
 
     def parse(self, text: str) -> Any:
-        """Parse a string as `float` does, and check the range. Raises ValueError."""
+        """Parse a string as `float` does, and check the range. Raises ValueError if invalid."""
         try:
             return self.check(float(text))
         except ValueError:
@@ -172,7 +173,7 @@ class Flag(Kind):
         return isinstance(value, bool)
 
     def parse(self, text: str) -> Any:
-        """Parse true, yes, false or no, in any case. Raises ValueError."""
+        """Parse true, yes, false or no, in any case. Raises ValueError if invalid."""
         return self.check({"true": True, "yes": True, "false": False, "no": False}.get(text.lower()))
 
     def show(self, value: object) -> str:
@@ -223,7 +224,7 @@ class ModuleLevels(Kind):
 
 
 def levels_in(text: str) -> dict[str, str]:
-    """Parse "module=level,...". Return the levels by module. Raises ValueError."""
+    """Parse "module=level,...". Return the levels by module. Raises ValueError if invalid."""
     levels = {}
     for item in text.split(",") if text else ():
         found = _MODULE_LEVEL.fullmatch(item.strip())

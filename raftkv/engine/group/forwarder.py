@@ -33,7 +33,10 @@ class Forwarder:
         send: Callable[[Message], None],
         wake: Callable[[], None],
     ) -> None:
-        """Create the forwarder. `incarnation` identifies this process run; `wake` schedules the group."""
+        """Create the forwarder. `incarnation` identifies this run of the node's process.
+
+        `batcher` decides when to send the writes in `queue`. `wake` schedules the Raft group's main loop.
+        """
         self._settings = settings
         self._core = core
         self._clock = clock

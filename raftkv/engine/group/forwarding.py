@@ -102,7 +102,7 @@ class ForwardOutbox:
         return not self._open or self._term == term
 
     def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
-        """Track a batch as in flight, and return the message that forwards it."""
+        """Track a batch as in flight, and return the message that forwards it to the leader `to`."""
         assert self.may_forward(term), "a batch from an earlier term is still in flight"
         assert batch.count or batch.disconnected_ids, "an empty batch would cancel the in-flight batches"
         if term != self._term:

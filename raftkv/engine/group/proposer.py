@@ -83,6 +83,8 @@ class Proposer:
         """Create the proposer. `is_stalled` returns True while storage is not accepting writes.
 
         `wake` schedules the group's main loop now, and `wake_in` after a delay in nanoseconds.
+        `has_lease(now_ns)` checks the leader lease. `log_clock` timestamps entries, and `deadline_clock`
+        measures request timeouts.
         """
         self._settings = settings
         self._core = core

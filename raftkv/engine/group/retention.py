@@ -100,7 +100,7 @@ class LogRetention:
     def drop_all(self, keep_count: int = 0) -> int:
         """Compact the log, keeping the last `keep_count` entries and any that a backup or snapshot needs.
 
-        Return the first index that is left. Raises StorageFailure.
+        Return the first index that is left. Raises StorageFailure on a disk error.
         """
         self._maybe_drop_to(min(self._log.last_index - keep_count, self._held_index()))
         return self._log.first_index

@@ -41,7 +41,7 @@ class LostStateDetector:
             raise
 
     def on_tick(self) -> None:
-        """Persist the commit index if it has advanced. Raises StorageFailure."""
+        """Persist the commit index if it has advanced. Raises StorageFailure on a disk error."""
         core = self._group.core
         if core.commit_index > self._stored_commit_index:
             self._stored_commit_index = core.commit_index

@@ -119,7 +119,7 @@ Answer = Admitted | Redirect | RetryLater | Rejected
 
 
 def decode_answer(payload: bytes) -> Answer:
-    """Decode and validate a response to `Join`, so that it is safe to save or log. Raises ProtocolError."""
+    """Decode a response to `Join` so that it is safe to save or log. Raises ProtocolError if invalid."""
     answer: Answer = decode_struct(Answer, payload)
     if isinstance(answer, Admitted):
         check_addresses(*((host, peer_port) for _, host, peer_port in answer.members))
@@ -225,7 +225,7 @@ class Admission:
         return RetryLater("the membership change is being committed")
 
     def on_join(self, body: bytes) -> bytes:
-        """Handle an encoded `Join` request, and return the encoded response. Raises ProtocolError."""
+        """Handle an encoded `Join` and return the encoded response. Raises ProtocolError if malformed."""
         join = decode_struct(Join, body)
         if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
             raise ProtocolError(f"invalid nonce length in join request: {len(join.nonce)} bytes")
@@ -245,7 +245,7 @@ class Admission:
             del self._invitations[next(iter(self._invitations))]
 
     def on_invited(self, body: bytes) -> bytes:
-        """Reply to an encoded `Invite` with `AlreadyMember`. Raises ProtocolError."""
+        """Reply to an encoded `Invite` with `AlreadyMember`. Raises ProtocolError if `body` is malformed."""
         invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
         if not self._peers.has_leader():  # this node may have moved, or missed its removal

@@ -95,7 +95,7 @@ async def become_member(
     """Bootstrap or join a cluster, unless the node is already a member, and return its identity.
 
     Call `open_identity` first. `transport` must be listening, and keeps handling bootstrap requests. There is
-    no timeout: `on_waiting` is called with the reason for each wait. Raises StorageFailure.
+    no timeout: `on_waiting` is called with the reason for each wait. Raises StorageFailure on a disk error.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
@@ -122,7 +122,7 @@ async def agree_on_restore(
     several times, and its last result is the agreed one. Its exceptions propagate.
 
     `wants_newest` means that the operator specified no restore point. Keep `survey` open during the restore,
-    so that slower nodes can see the choice.
+    so that slower nodes can see the choice. `on_waiting` is called with the reason for each wait.
     """
     while not survey.seen_cluster_id:
         survey.changed.clear()

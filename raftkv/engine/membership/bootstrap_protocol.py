@@ -101,7 +101,7 @@ Decision = Wait | Agree | Bootstrap | JoinCluster | Blocked
 
 
 def decode_report(body: bytes) -> Identity:
-    """Decode the body of a bootstrap request or response. Raises ProtocolError."""
+    """Decode the body of a bootstrap request or response. Raises ProtocolError if it is malformed."""
     report = decode_struct(Identity, body)
     if report.node_id < NO_ID or any(
         node_id < 1 for node_id in [*dict(report.members), *dict(report.agreed)]

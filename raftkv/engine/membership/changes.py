@@ -46,11 +46,13 @@ _NOT_SERVING = Waiting("the leader is not currently accepting writes")
 def add_member(
     admission: Admission, moves: Moves, own: Member, address: Address, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Return an operation that adds the node at this peer address to the cluster.
+    """Invite the node at the peer `address` to join the cluster through `own`, the local member.
 
-    The node may be new, a removed member, a learner, or a member with a new address. It will contact `own`,
-    the local member. Unless `is_learner` is set, it later becomes a voter, replacing the voter `replaces` (or
-    NOBODY). The operation succeeds with the node's id once its membership at that address is committed.
+    The returned operation succeeds with the node's id once its membership is committed. Unless `is_learner`
+    is set, the node later becomes a voter, replacing the voter `replaces` (or NOBODY).
+
+    The node may be new, removed, a learner, or a member at a new address. `admission` handles its join
+    request, and `moves` approves an address change.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:

@@ -212,7 +212,7 @@ class Drain:
     # -- the leader -------------------------------------------------------------------------
 
     def on_request(self, body: bytes) -> bytes:
-        """Handle an encoded `PermitRequest`, and return the encoded response. Raises ProtocolError."""
+        """Reply to an encoded `PermitRequest`. Raises ProtocolError if malformed or from another cluster."""
         request = decode_struct(PermitRequest, body)
         if request.cluster_id != self._admission.cluster_id:
             raise ProtocolError("drain request from a node outside of this cluster")

@@ -68,7 +68,7 @@ class WaitLog:
 
 
 def admitted_identity(nonce: bytes, admitted: Admitted) -> Identity:
-    """Build the identity to save in a data directory from the cluster's `Admitted` response."""
+    """Build a node's identity from the `Admitted` response and `nonce`, its data directory's random id."""
     members = tuple((node_id, join_address(host, port)) for node_id, host, port in admitted.members)
     return Identity(admitted.node_id, members, nonce, cluster_id=admitted.cluster_id)
 
@@ -92,7 +92,7 @@ class Joining:
 
         `nonce` identifies this node's data directory. `on_invited` is called with the inviting member's peer
         address. A former member sets `was_member`, and passes a `committed` entry from its old log, which the
-        leader must also have.
+        leader must also have. `wait_log` receives the reason for each failed attempt.
         """
         own = config.member
         self._join = Join(
@@ -114,7 +114,7 @@ class Joining:
         transport.register_handler(DIRECTORY, lambda _request: nonce)
 
     def _answer_invitation(self, body: bytes) -> bytes:
-        """Accept an invitation, and pass the sender's address to `on_invited`. Raises ProtocolError."""
+        """Accept an `Invite`, passing its sender's address to `on_invited`. ProtocolError if malformed."""
         invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
         self._on_invited((invite.host, invite.peer_port))
@@ -151,7 +151,10 @@ class Joining:
         return None
 
     async def _ask_leader(self, address: Address) -> Admitted | RetryLater | Rejected:
-        """Send `Join` to a member, following one redirect. Raises OSError, Refused, ProtocolError."""
+        """Send `Join` to a member and return the response, following one redirect to the leader.
+
+        Raises OSError if unreachable, Refused if the handshake fails, and ProtocolError on an invalid reply.
+        """
         body = msgspec.msgpack.encode(self._join)
         for _ in range(2):
             answer = decode_answer(await self._transport.request_from(address, body, kind=ADMISSION))

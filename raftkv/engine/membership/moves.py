@@ -157,7 +157,10 @@ class Moves:
         self._approved[node_id] = (address, self._group.clock.now_ns() + timeout_ns)
 
     def on_moved(self, body: bytes) -> bytes:
-        """Handle a member's address report, and return an encoded `MovedReply`. Raises ProtocolError."""
+        """Handle a member's address report, and return an encoded `MovedReply`.
+
+        Raises ProtocolError if the report is malformed or comes from another cluster.
+        """
         moved = decode_struct(Moved, body)
         member = decode_address(moved.node_id, moved.address)
         if member is None or moved.cluster_id != self._cluster_id:

@@ -75,7 +75,7 @@ def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
 def extract_state(archive: ZipFile, manifest: Manifest, path: Path) -> None:
     """Durably extract a backup into a state directory at `path`, and clear the old cluster's membership.
 
-    Raises OSError, StorageFailure.
+    Raises OSError if extraction fails, and StorageFailure if the database cannot be opened or written.
     """
     for file in manifest.files:
         archive.extract(file.name, path)

@@ -90,7 +90,7 @@ class _RocksReader:
         self._database = database
 
     def head(self) -> tuple[HardState, EntryId]:
-        """Return the hard state and the id of the last compacted entry. Raises LogCorrupted."""
+        """Return the hard state and the id of the last compacted entry. Raises LogCorrupted if unreadable."""
         get = self._database.get
         return hard_state_of(get(HARD_STATE_KEY)), boundary_of(get(BOUNDARY_KEY))
 
