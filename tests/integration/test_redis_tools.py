@@ -85,10 +85,10 @@ def test_cli_speaks_both_protocols_and_all_forms(listener: Listener) -> None:
     assert counts == ["1", "2", "3"]
     assert "WRONG" not in run(*cli, "-e", "PING")
     assert "ERR wrong number of arguments" in complaint_of(*cli, "-e", "GET")
-    elsewhere = run(*cli, "-n", 9, "SET", "of-nine", "1")
+    elsewhere = run(*cli, "-n", 9, "SET", f"of-nine:{listener.port}", "1")
     assert elsewhere == "OK\n"
     if listener.is_standalone:
-        assert run(*cli, "GET", "of-nine") == "\n"
+        assert run(*cli, "GET", f"of-nine:{listener.port}") == "\n"
     assert run(*cli, "DEL", "forms") == "1\n"
 
 
