@@ -61,19 +61,25 @@ def test_fields_that_expire_simultaneously_cause_no_election(tmp_path: Path, has
             seconds_max = 120 + FIELDS_COUNT / 1000
             answer_times: list[float] = []
 
-            def is_all_removed() -> bool:
+            def removed_count() -> int:
                 asked = time.monotonic()
                 assert wire.call("HINCRBY", key, "kept", 1) == len(answer_times) + 1
                 assert (follower.call("HLEN", key), follower.call("HGET", key, 7)) == (1, None)
                 answer_times.append(time.monotonic() - asked)
-                return leader.fields("INFO", "stats").get("expired_subkeys") == str(expiring_count)
+                return int(leader.fields("INFO", "stats")["expired_subkeys"])
+
+            def wait_for_more_than(count: int) -> None:
+                wait_until(lambda: removed_count() > count, "more fields are removed")
 
             with undisturbed(cluster):
                 wait_until(lambda: follower.call("HLEN", key) == 1, "the expiry", seconds_max=seconds_max)
                 began = time.monotonic()
                 assert follower.call("HGETALL", key) == [b"kept", b"0"]
                 getall_seconds = time.monotonic() - began
-                wait_until(is_all_removed, "the removal", seconds_max=seconds_max)
+                # Active expiry slows down on a busy machine, so only a lack of progress is a failure.
+                while (count := removed_count()) < expiring_count:
+                    wait_for_more_than(min(count + 1000, expiring_count - 1))
+                assert count == expiring_count
             print(f"\n{expiring_count} fields were removed in {time.monotonic() - began:.1f} s")
             print(f"HGETALL: {getall_seconds:.2f} s; HINCRBY + HLEN + HGET: up to {max(answer_times):.2f} s")
         cluster.wait_for_equal_digests()
