@@ -314,8 +314,7 @@ class ClusterClient:
     async def discover(self, *, seconds_max: float = _REPLY_SECONDS) -> list[MemberRow]:
         """Fetch and return the member list from any node, and add the members to the known nodes.
 
-        A reply that has no member in common with earlier replies is ignored and the next node is tried,
-        because another cluster has taken over that address. Each attempt times out after `seconds_max`.
+        Nodes that now belong to a different cluster are skipped. Each attempt times out after `seconds_max`.
         """
         while True:
             try:

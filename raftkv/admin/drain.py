@@ -1,6 +1,6 @@
 """Implements `raftkv drain`: polls a node with RAFT DRAIN until it is safe to stop.
 
-The node requests the drain permit from its leader; see `raftkv.engine.membership.drain`.
+The leader decides whether the node can stop without losing quorum; see `raftkv.engine.membership.drain`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _LOGIN_SECONDS_MAX: Final = 30
 
 
 async def drain(cluster: ClusterClient) -> str:
-    """Wait until the client's only node can be stopped safely, and return the reason why it is safe.
+    """Poll a node with RAFT DRAIN until it is safe to stop. Return a message that says why it is safe.
 
-    Polls the node with RAFT DRAIN. Raises AdminError if the node is unreachable or rejects the command, or on
-    timeout.
+    `cluster` must be a client for that node only. Raises AdminError if the node is unreachable, rejects the
+    command, or is still not safe to stop when the client times out.
     """
     (node,) = cluster.nodes
     began_s = time.monotonic()

@@ -101,7 +101,10 @@ async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
 
 
 async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
-    """Promote a learner if it has caught up, and return True if so. Other rejections raise Refused."""
+    """Try once to promote a learner to voter. Return True if the leader confirmed the promotion.
+
+    Raises Refused if the leader rejects it for any reason other than replication lag.
+    """
     if row.role != "learner":  # the leader promotes a staged learner automatically
         return False
     try:

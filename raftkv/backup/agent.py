@@ -1,8 +1,8 @@
 """The backup agent (`raftkv backup`): discovers a cluster's Raft groups and runs an `Archiver` for each.
 
 A point in time is restorable only once the archive contains a later entry, so the agent makes an idle group
-log an empty entry every other round. Because all shards are restored to the same point in time, an idle shard
-also logs an empty entry as soon as another shard changes.
+log an empty entry about every 10 seconds. Because all shards are restored to the same point in time, an idle
+shard also logs an empty entry as soon as another shard's data changes.
 
 The agent reports its failures to the nodes, which expose them in their status and metrics.
 """
@@ -155,9 +155,9 @@ class _Run:
 
     @property
     def _changed_ms(self) -> int:
-        """The time of the latest archived write on any shard, which every shard's backup must reach.
+        """The Unix time of the most recent write that has been archived from any shard.
 
-        It is -1 if the cluster is unsharded, or if the job is limited to one shard.
+        It is -1 if the cluster is unsharded, or if only one shard is being backed up.
         """
         return max(each.changed_ms for each in self._archivers.values()) if self._needs_common_time else -1
 
@@ -303,7 +303,7 @@ class _Run:
         self._job.on_readiness(is_complete and not self._unreachable and not failure)
 
     def _current_failures(self) -> Iterator[str]:
-        """Yield the reasons why the cluster's latest writes can't be restored."""
+        """Yield a message for each current backup problem, such as a missing object or a lagging shard."""
         yield from (self._described(each, each.fault) for each in self._archivers.values() if each.fault)
         yield from self._failures.values()
         if self._needs_common_time:
@@ -321,8 +321,8 @@ class _Run:
     async def _copy_log(self, archiver: Archiver) -> None:
         """Archive a group's new log entries every `ROUND_SECONDS`, until canceled.
 
-        An idle shard is also archived as soon as another shard archives a write, so that all shards can be
-        restored to the time of that write.
+        A shard without writes does not wait for that interval once another shard archives a write, because a
+        restore needs every shard's backup to cover the time of the write.
         """
         # The time of the last entry if the previous round archived nothing, otherwise -1.
         stalled_ms = -1

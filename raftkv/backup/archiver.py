@@ -1,9 +1,8 @@
 """Copies the snapshots and the log of one Raft group into an archive.
 
-The archiver has no persistent state: it resumes at the end of the archive's latest timeline. Each log read
-starts with the last archived entry, which must be identical on the node. The timeline ends if no node still
-has that entry, or if the entry differs because the disks were reverted to an older copy. The next snapshot
-then starts a new timeline.
+The archiver has no persistent state: it resumes after the last archived entry, once it has checked that a
+node has an identical entry. The check fails if all nodes have compacted the entry, or if their disks were
+rolled back. The next snapshot then starts a new *timeline*, a separate log history in the archive.
 
 This check needs a timestamped entry, because a new leader's empty entry can be identical in two timelines.
 Every segment therefore ends with a COMMAND entry, which the leader appends on request if necessary.
@@ -88,12 +87,12 @@ class Job:
 
 
 class _NotContinued(Exception):
-    """A node's log does not continue the archived timeline. The message contains the reason."""
+    """Archiving cannot resume from a node, because its log does not contain the last archived entry."""
 
 
 @dataclass(slots=True)
 class _Chain:
-    """An archiver's progress on the timeline that it is extending."""
+    """A Raft group's backup progress: its last archived log entry and its latest archived snapshot."""
 
     name: str
     end: Position
@@ -144,7 +143,7 @@ class Archiver:
 
     @property
     def needs_first_snapshot(self) -> bool:
-        """True if the current timeline has no snapshot yet, so its entries are not restorable."""
+        """True if the log being archived cannot be restored yet, because it has no base snapshot."""
         return self._chain is None or not self._chain.snapshot_ms
 
     @property
@@ -164,12 +163,12 @@ class Archiver:
         return is_old or chain.log_bytes > max(chain.snapshot_bytes, SNAPSHOT_LOG_BYTES_MIN)
 
     def update(self, cluster_archive: ClusterArchive, members: Sequence[Address]) -> None:
-        """Switch to the group's updated archive metadata, and add any new member addresses."""
+        """Write to `cluster_archive` from now on, and add `members` to the known node addresses."""
         self.cluster_archive = cluster_archive
         self.members = list(dict.fromkeys([*self.members, *members]))
 
     def resume(self) -> None:
-        """Load the end of the archive's latest timeline as the resume point. Blocks. Raises ArchiveError."""
+        """Continue where the previous backup ended. Blocks; raises ArchiveError if reading it fails."""
         if (timeline := latest_timeline(self.cluster_archive.timelines())) is None:
             return
         try:
@@ -188,11 +187,8 @@ class Archiver:
         self._chain = chain
 
     async def check(self) -> None:
-        """Schedule a new snapshot if an object needed to restore the latest backup is missing.
-
-        The new snapshot uploads any missing files again and joins the current timeline, so a false alarm
-        costs an extra snapshot but loses no restore point.
-        """
+        """Schedule a new snapshot if an object needed to restore the latest backup is missing."""
+        # The new snapshot uploads missing files again and stays in this timeline, so a false alarm is safe.
         if (chain := self._chain) is None or not (snapshot_ms := chain.snapshot_ms):
             return
         fault = ""
@@ -267,7 +263,7 @@ class Archiver:
     async def _catch_up(self, chain: _Chain, states: States) -> None:
         """Archive the log up to the highest applied index in `states`, reading from followers if possible.
 
-        If no node still has the last archived entry, end the timeline. The next snapshot starts a new one.
+        If no node still has the last archived entry, archiving has to start over from a new snapshot.
         """
         goal = max(state.applied_index for state in states.values())
         leader = leader_of(states)
@@ -292,10 +288,11 @@ class Archiver:
         self._give_up(chain, reasons[leader], is_certain=len(reasons) >= len(states[leader].members))
 
     def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
-        """End the current timeline, because the leader's log does not contain the last archived entry.
+        """Give up archiving the log until the next snapshot, and log `reason`.
 
-        `is_certain` is False if a lagging or unreachable follower may still have that entry. In that case, a
-        continuous backup keeps the timeline for `GAP_WAIT_SECONDS`, and raises AdminError to be retried.
+        Called when the leader does not have the last archived entry. Pass `is_certain=False` if a follower
+        may still have it. A continuous backup then raises AdminError instead for the first
+        `GAP_WAIT_SECONDS`, so that the caller retries.
         """
         if self._job.is_following and not is_certain:
             if chain.gap_at_s is None:
@@ -307,7 +304,8 @@ class Archiver:
     async def _copy_from(self, node: Address, chain: _Chain, goal: int) -> int:
         """Archive a node's log until index `goal` or its last applied entry. Return the last index read.
 
-        `chain` tracks the last archived entry. Raises _NotContinued if the node does not have that entry.
+        Starts after `chain.end`, the last archived entry, and advances it. Raises _NotContinued if the node
+        does not have that entry.
         """
         is_done = False
         while not is_done:
@@ -428,10 +426,10 @@ class Archiver:
     async def _download(
         self, node: Address, state: SourceState, latest: Timeline | None, *, is_current: bool
     ) -> None:
-        """Have a node take a snapshot, and copy it into the archive, starting a new timeline if needed.
+        """Have `node` take a snapshot, and copy it into the archive. `state` is the node's reported status.
 
-        `latest` is the archive's latest timeline, and `is_current` is True if the node is known to be up to
-        date. Both are used to detect that the cluster's disks were reverted to an older copy.
+        The other arguments serve to detect a rollback of the cluster's disks: `latest` is the most recent log
+        history in the archive, and `is_current` is True if the node is known to be up to date.
         """
         job = self._job
         if self.needs_first_snapshot:  # the log from a failed attempt is useless without a snapshot

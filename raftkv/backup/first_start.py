@@ -98,7 +98,7 @@ class _FirstStart:
         return [f"nothing to restore: shard {config.shard} is not in the archive, so it starts empty"]
 
     def _choose(self, index: int | None) -> tuple[int, bytes] | None:
-        """Select a restore point, and return (log index, hash of its cluster id and position). Blocks.
+        """Look up a restore point in the archive (blocking I/O). Return its log index and identifying hash.
 
         The first call selects the point that the operator requested, or returns None if this shard is not in
         the archive. Later calls select the point at `index`, so that all members can agree on one.
@@ -119,10 +119,10 @@ class _FirstStart:
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
-    """Raise AdminError if a newer archived cluster replaced `info`, unless --supersede names it.
+    """Raise AdminError if restoring the cluster `info` would lose the writes of its archived successor.
 
-    A newer cluster suggests that this restore already ran and its options were left in place. Running it
-    again would discard every write made since.
+    This guards against restore options left in place after an earlier restore. Successors that the operator
+    listed with --supersede are ignored.
     """
     successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
     if unnamed := [each for each in successors if each not in request.superseded]:

@@ -119,7 +119,7 @@ def restored_state(
 
 
 def read_slots(state_path: Path) -> StoredSlots:
-    """Return (slot table, owned slots) from the closed database at `state_path`, or None if unsharded."""
+    """Read (cluster-wide slot map, this shard's slots) from a closed database. None if it is unsharded."""
     with closed_state(state_path, scratch=state_path.parent) as state:
         table = state.get(layout.SLOT_TABLE_ROW)
         owned = state.get(layout.OWNED_SLOTS_ROW)
@@ -127,11 +127,10 @@ def read_slots(state_path: Path) -> StoredSlots:
 
 
 def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> dict[int, SlotRanges]:
-    """Restore each shard that had data at the restore point, and return the slots by shard number.
+    """Call `visit` for each shard that had data at the restore point. Return the slots by shard number.
 
-    `visit(number)` restores one shard, and returns its slot table and owned slots. Shard 1 goes first, and
-    the slot tables reveal the other shards. A slot that two shards claim goes to the more recent owner.
-    Raises NotRestorable if no shard has the data of some slot.
+    `visit(number)` must restore that shard and return the result of `read_slots` for it. A slot that two
+    shards claim goes to the more recent owner. Raises NotRestorable if any slot's data is missing.
     """
     tables = []
     complete = {}

@@ -73,9 +73,9 @@ class Selection:
     def __init__(self, archive: Archive, target: RestoreTarget, cluster: str = "") -> None:
         """Select the cluster to restore. Raises NotRestorable unless exactly one cluster matches.
 
-        `cluster` is a prefix of the cluster id of any shard, and may be empty if the archive has only one
-        cluster. If the archive has several Raft groups for the same shard, list the ids of the groups to use,
-        separated by commas.
+        `cluster` is the --cluster option: a prefix of any shard's cluster id, or "" if the archive has only
+        one cluster. It can list several ids, separated by commas, to choose among Raft groups that were
+        archived under the same shard number.
         """
         self.url = archive.url
         self.target = target

@@ -83,8 +83,8 @@ async def read_entries(
 ) -> list[Entry] | None:
     """Read a batch of applied log entries from a node, starting at index `first`.
 
-    Return None if that entry was compacted, and an empty list if it is not applied yet. A list of one means
-    that no later entry is applied. Raises NodeUnavailable if the request fails.
+    Return None if entry `first` was compacted, or [] if it is not applied yet. The batch has at least two
+    entries unless `first` is the last applied one. Raises NodeUnavailable if the request fails.
     """
     # Both replies come from the same process, so the first entry identifies the timeline of the rest.
     head, rest = await client.pipeline(
@@ -125,7 +125,8 @@ class Download:
     async def begin(self, state: SourceState, *, may_be_stale: bool) -> Manifest:
         """Have the node take a snapshot, and return its manifest. Raises AdminError on failure.
 
-        `state` is the node's reported status. Unless `may_be_stale`, it first catches up with the leader.
+        `state` is the node's reported status. The node catches up with the leader first, unless
+        `may_be_stale` is set.
         """
         words = ("BEGIN", "STALE") if may_be_stale else ("BEGIN",)
         seconds_max = _BEGIN_SECONDS_MAX + state.state_bytes // _BEGIN_BYTES_PER_SECOND
@@ -150,8 +151,8 @@ class Download:
     async def end(self, *outcome: str) -> None:
         """Have the node delete the snapshot that it took for this download.
 
-        `outcome` is "COMPLETE" for a stored backup, or "DISCARD" for a temporary one. Omit it if the snapshot
-        was corrupt, which makes the node check its own data for corruption.
+        `outcome` is "COMPLETE" if the download is kept as a backup, or "DISCARD" if it was intact but is not
+        kept. Omit it if the download was corrupt, which makes the node verify its own files.
         """
         with contextlib.suppress(NodeUnavailable):  # the node removes it after a timeout
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)

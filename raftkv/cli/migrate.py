@@ -93,11 +93,11 @@ def _opened_source(
     cluster: str,
     key_file: Path | None,
 ) -> Iterator[tuple[Path | Source, str]]:
-    """Resolve the SOURCE argument `text`, and yield (RDB file or server, description of the backup).
+    """Open the import source named by `text`, and yield (RDB file path or server, backup label).
 
-    A backup archive is exported to a temporary RDB file in `directory`, and described as "URL --at POINT"
-    plus any --match options. For other sources, the description is empty. `globs`, `at` and `cluster` are the
-    --match, --at and --cluster options, which select an archive's keys, restore point and cluster.
+    If `text` names a backup archive, it is exported to a temporary RDB file in `directory`, and the label is
+    "URL --at POINT [--match GLOB]". Otherwise the label is "". The last four arguments apply only to
+    archives: they select the keys, restore point, cluster and decryption key.
     """
     from raftkv.backup.archive.archive import is_archive
     from raftkv.migrate.source import source_of

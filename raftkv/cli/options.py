@@ -144,9 +144,9 @@ class ClusterOptions:
 
     @functools.cached_property
     def _named(self) -> tuple[list[Address], Url]:
-        """The pair (addresses, URL), parsed from --node or the environment.
+        """The node addresses from --node or the environment, and a `Url` with their connection options.
 
-        The URL holds the credentials and TLS options for all addresses. It has none if no URL was given.
+        If only HOST:PORT addresses were given, the `Url` has no credentials or TLS options.
         """
         if self.host == "":
             raise ConfigError("must not be empty", source="--host")

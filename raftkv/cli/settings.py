@@ -76,10 +76,10 @@ def warn_of_foreign_variables() -> None:
 
 
 def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
-    """Load the configuration from a file, the environment and the options in `texts`. Raises ConfigError.
+    """Load the configuration from a file, the environment and the command-line options in `texts`.
 
-    If there is no file and no network setting, also enable 127.0.0.1:6379, so that `redis-cli` works without
-    arguments. Otherwise that port is opt-in, to avoid opening an unexpected plaintext port.
+    Without a file or any network setting, the node also listens on 127.0.0.1:6379, the `redis-cli` default.
+    Otherwise that plaintext port is opt-in. Raises ConfigError if a setting is invalid.
     """
     flags = {key: text for key, text in texts.items() if text is not None}
     environ = settings_environment()

@@ -27,7 +27,7 @@ _WARN_DAYS: Final = 14
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Contents:
-    """The secrets and certificates read by one reload."""
+    """The parsed contents of a node's secret, certificate and password files."""
 
     cluster_secrets: tuple[bytes, ...]
     certificates: Certificates
@@ -52,10 +52,10 @@ def expiry_text(expiry_s: int) -> str:
 
 
 def check_dates(new: Certificates, current: Certificates | None = None) -> None:
-    """Raise ConfigError if a certificate file is expired or not yet valid, unless `current` already uses it.
+    """Raise ConfigError if a certificate in `new` is expired or not yet valid.
 
-    The node's own certificates must all be valid. A CA bundle needs one valid CA, which must be an issuer of
-    the node's certificates if the bundle contains such an issuer.
+    Files that are unchanged from `current` are skipped. In a CA bundle, one valid CA is enough. If the bundle
+    includes CAs that issued the node's certificates, only those count.
     """
     issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
     now_s = time.time()

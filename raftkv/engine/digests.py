@@ -33,7 +33,7 @@ DigestSteps = Generator[None, None, tuple[bytes, bytes | None]]
 class Comparison(Struct, frozen=True, array_like=True):
     """The progress of the check that replicas hold identical data, stored in each DIGEST log entry.
 
-    A *pass* hashes the whole keyspace in order, one key range per entry. The sets hold node ids.
+    A *pass* hashes the whole keyspace in order, one key range per log entry. Set fields contain node ids.
     """
 
     #: Detects a row restored from another cluster, whose node ids do not apply here.
@@ -79,13 +79,13 @@ class Comparison(Struct, frozen=True, array_like=True):
 
     @property
     def range_scale(self) -> int:
-        """The multiplier for the number of rows hashed per key range. It doubles after every 32 ranges."""
+        """The size of the next key range to hash, as a multiple of the first. Doubles every 32 ranges."""
         return 1 << (self.ranges_count // _DOUBLING_RANGES)
 
 
 @dataclass(slots=True, eq=False)
 class PendingDigest:
-    """The latest applied request to compare replicas (a DIGEST entry), and the generator that hashes rows."""
+    """A request to hash a key range for the replica consistency check, with the generator that does it."""
 
     comparison: Comparison
     #: Hashes the range as of that entry. None between passes, and after a restart or a snapshot.
@@ -93,10 +93,10 @@ class PendingDigest:
 
 
 def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
-    """Decode a DIGEST entry's payload, and prepare to hash the key range that it selects.
+    """Prepare to hash the key range that a replica consistency check (DIGEST entry) names in `payload`.
 
-    `scan(key)` iterates over the rows from `key` on. Without `scan`, nothing is hashed. A missing or invalid
-    payload is treated as an empty `Comparison`.
+    `scan(key)` iterates over the rows from `key` on. There is nothing to hash if `scan` is None, or if
+    `payload` is missing or invalid.
     """
     try:
         comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
@@ -110,9 +110,9 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
 
 
 def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:
-    """Hash about `rows_max` of `rows`, as a generator that pauses after each small batch.
+    """Hash roughly the first `rows_max` rows, yielding None between batches so that other work can run.
 
-    Return the BLAKE2b digest as 40 hex digits, and the key at which to continue, or None after the last row.
+    The generator returns (BLAKE2b digest as 40 hex digits, key to continue at or None if no rows remain).
     """
     digest = blake2b(digest_size=20)
     work = step_end = 0

@@ -40,7 +40,7 @@ def client_of(
 
 
 async def fetch_leader_view(leader: ClusterClient) -> ClusterView:
-    """Fetch the state of all shards from one shard's leader. The state of the other shards may be stale."""
+    """Ask one shard's leader for the state of all shards. Only its own shard is certain to be current."""
     while True:
         state = json.decode(await leader.on_leader("RAFT", "SHARDS"), type=ClusterView)
         if state.is_leader:

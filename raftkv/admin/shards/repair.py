@@ -203,10 +203,10 @@ class Repair:
         return list(done.values())
 
     async def _send(self, number: int, step: bytes) -> bool:
-        """Send a JSON-encoded repair step to shard `number`. Return True if the shard confirmed it.
+        """Send RAFT SHARD REPAIR with the JSON argument `step` to the leader of shard `number`.
 
-        False means that the step was stale or its outcome is unknown. Reconnects afterward, because the step
-        may have replaced the shard's ACL users.
+        Return True on success, or False if the request was stale or its outcome is unknown. Reconnects
+        afterward, because the repair may have replaced the shard's ACL users.
         """
         leader = self._leaders[number]
         members = await leader.members()
@@ -222,11 +222,12 @@ def _is_rejection(failure: AdminError) -> bool:
 
 
 def _next_to_survey(surveys: list[Survey]) -> ListedShard | None:
-    """Return the next shard to query: one that is listed in `surveys` but has no survey. None if done.
+    """Return a shard that was discovered but not queried yet, or None if all have been queried.
 
-    The shard list of a shard that was restored to entirely new addresses is ignored. It may still point to
-    the original cluster, which must not be modified when repairing a clone.
+    `surveys` are the replies so far, in which each shard reports the addresses of the other shards.
     """
+    # Ignore a shard that was restored to entirely new addresses. It may still point to the original cluster,
+    # which must not be modified when repairing a clone.
     trusted = []
     for each in surveys:
         listed = each.table.shard_list.find(each.group.number)

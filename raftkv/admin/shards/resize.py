@@ -49,7 +49,7 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
 
 
 async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
-    """Plan the slot moves that balance all shards or, if `drained` is not 0, that empty that shard.
+    """Plan the slot moves for a rebalance or, if `drained` is a shard number, for emptying that shard.
 
     `given` maps shard numbers to weights, which default to 1. Raises AdminError if an affected shard is
     unknown or down, or if no shard can receive slots.

@@ -25,7 +25,7 @@ from raftkv.server.sharding.state.views import ClusterView, ShardState
 async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview:
     """Return the status of all shards, given the status `own` of the shard that `cluster` is connected to.
 
-    If that shard's slot table is missing or corrupt, return an overview that reports the failure.
+    If that shard's sharding metadata is missing or corrupt, return an overview that reports the failure.
     """
     try:
         return await fetch_overview(cluster, own)
@@ -37,9 +37,9 @@ async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview
 
 
 async def fetch_overview(cluster: ClusterClient, own: GroupStatus | None = None) -> Overview:
-    """Fetch the shard list from `cluster.node`, and return the status of all shards.
+    """Discover all shards through the node `cluster.node`, and return the status of each shard.
 
-    `own` is the status of that node's shard, if already known. Raises AdminError if the list is unavailable.
+    `own` is the status of that node's shard, if already known. Raises AdminError if discovery fails.
     """
     own = own or await fetch_group_status(cluster)
 

@@ -109,9 +109,9 @@ class ClusterArchive:
     # -- writing ----------------------------------------------------------------------------
 
     def new_timeline(self, reverts_count: int = 0) -> str:
-        """Return a unique name for a new timeline, without writing to the archive.
+        """Return a unique name for a new timeline (one history of the Raft log). Nothing is written.
 
-        The name encodes `reverts_count`: how often the cluster's disks were reverted to an older copy.
+        The name includes `reverts_count`, the number of times the cluster's disks have been rolled back.
         """
         number = max((int(each.name.partition("-")[0]) for each in self.timelines()), default=0)
         suffix = f"-revert{reverts_count}" if reverts_count else ""
@@ -316,9 +316,10 @@ class ClusterArchive:
         return RestorePoint(self, timeline, position, manifest, content.key_tag, is_last)
 
     def _base_of(self, timeline: Timeline, index: int) -> StoredSnapshot:
-        """Return the latest complete snapshot from which the log can be replayed up to `index`.
+        """Choose the snapshot from which to restore the log entry `index`.
 
-        If there is none, fall back to the latest snapshot at or before `index`.
+        Prefer the latest snapshot that has all its files and a gap-free log up to `index`. If there is none,
+        return the latest snapshot at or before `index` anyway.
         """
         snapshots = timeline.snapshots_until(index)[::-1]
         stored = self.stored_parts()
@@ -359,10 +360,10 @@ class ClusterArchive:
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
     def check_complete(self, timeline_name: str, last_index: int, first_index: int = 0) -> int:
-        """Raise ArchiveCorrupted if a timeline's latest snapshot or later log has missing objects.
+        """Raise ArchiveCorrupted if an object needed to restore the log entry `last_index` is missing.
 
-        The log must extend to `last_index`. For speed, segments that start before `first_index` are not
-        listed. Return the value to pass as `first_index` in the next call.
+        Checks the named timeline's latest snapshot and the log after it. Return a log index that the next
+        call can pass as `first_index` to avoid listing older log segments.
         """
         directory = f"{self.info.cluster_id}/timelines/{timeline_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
@@ -484,7 +485,7 @@ class RestorePoint:
 
     @property
     def restored_id(self) -> bytes:
-        """A hash of this restore point's cluster id and log position, stored by each restored node."""
+        """A hash that identifies this restore point, so nodes can check that they restored the same one."""
         at = self.position
         text = f"{self.cluster.info.cluster_id} {at.index} {at.term} {at.time_ms}"
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

@@ -37,7 +37,7 @@ class ObjectMissing(ArchiveCorrupted):
 
 
 class TimelineMismatch(ArchiveCorrupted):
-    """Log entries belong to a different timeline than the preceding entry or snapshot."""
+    """Log entries do not continue the preceding entry or snapshot, because their histories differ."""
 
 
 class WrongKey(ArchiveError):

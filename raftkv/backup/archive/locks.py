@@ -1,8 +1,8 @@
 """Prevents pruning from deleting the files of a snapshot whose manifest has not been written yet.
 
-Each side writes an object "locks/<kind>-<expiry>-<random>" and then lists the directory. It backs off if it
-finds a lock of the other kind, so at most one side proceeds. This avoids conditional writes, which some
-servers ignore. Snapshot locks are shared, so a lock left by a killed agent does not delay the next agent.
+An upload or a pruning run writes an object "locks/<kind>-<expiry>-<random>", lists the directory, and backs
+off if it finds a lock of the other kind. This avoids conditional writes, which some servers ignore. Upload
+locks are shared, so a lock left by a killed backup agent does not delay the next agent.
 
 Because expiry relies on clocks, a snapshot's files are checked again after its manifest is written.
 """

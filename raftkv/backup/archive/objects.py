@@ -2,7 +2,7 @@
 
     +--------+--------+----------+---------+
     | "RKVA" | format | checksum | content |
-    | 4      | 1      | 16       |         |
+    | 4      | 1      | 16       | any     |  size in bytes
     +--------+--------+----------+---------+
 
 The checksum is the XXH3 of the format, the object name and the stored content, so it detects misplaced

@@ -84,11 +84,8 @@ def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
 
 
 def _old_snapshots(timeline: Timeline, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
-    """Return a timeline's snapshots in log order, stopping before the first one newer than `cutoff_ms`.
-
-    Any later snapshot is newer too, even if a clock reset gave it an old timestamp. Snapshots dated after
-    `now_ms` have a wrong timestamp, and are ignored.
-    """
+    """Return the snapshots taken up to the time `cutoff_ms`, ignoring any dated after `now_ms`."""
+    # Stop at the first newer snapshot: all later ones are newer too, even if a clock reset backdated them.
     past = (each for each in timeline.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))
 

@@ -36,9 +36,9 @@ class Content(Struct):
     data: bytes = b""
 
     def positions(self) -> list[Position]:
-        """Return the index, term and time of the entry before this segment, and of each entry in it.
+        """Return the position of the entry preceding this segment, then that of each entry in it.
 
-        Only the first and the last position can have a checksum.
+        Entry checksums are omitted from all positions except the first and the last.
         """
         found = [self.previous]
         for terms, elapsed_ms in self.steps[:-1]:

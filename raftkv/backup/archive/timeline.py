@@ -211,7 +211,7 @@ class Timeline:
     """
 
     def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
-        """Build a timeline from unsorted metadata. Each segment is a `Segment` encoded with `_PACKED`."""
+        """Sort a timeline's metadata. `packed_segments` holds `Segment` records serialized as bytes."""
         self.name = name
         #: Oldest first.
         self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.created_ms))
@@ -298,23 +298,22 @@ def timelines_of(names: Iterable[str]) -> list[Timeline]:
 def latest_timeline(timelines: Sequence[Timeline]) -> Timeline | None:
     """Return the timeline that contains the cluster's latest state, or None if there are no timelines.
 
-    That is the timeline with the highest log index since the cluster's disks were last reverted to an older
-    copy. Timestamps are not compared, because a clock may have been wrong.
+    The highest log index wins, except that a timeline started after a rollback of the cluster's disks beats
+    all earlier timelines. Timestamps are not compared, because a clock may have been wrong.
     """
     return max(timelines, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
 
 
 def reverts_in(timeline_name: str) -> int:
-    """Parse from a timeline's name how often the cluster's disks had been reverted to an older copy."""
+    """Return N from the name's "-revertN" suffix, or 0. N counts rollbacks of the cluster's disks."""
     return int(timeline_name.partition("-revert")[2] or 0)
 
 
 def reverts_before(position: Position, latest: Timeline | None, *, is_current: bool) -> int:
-    """Return how often the cluster's disks were reverted to an older copy before a new snapshot.
+    """Return the number of times the cluster's disks were rolled back before the snapshot at `position`.
 
-    This is the count recorded in the previous timeline, `latest`, plus 1 if the snapshot's `position` has a
-    lower index than that timeline's end. To rule out a lagging node, the snapshot must also be known to be up
-    to date (`is_current`) or have a later timestamp.
+    `latest` is the most recent log history in the archive. A snapshot with a lower index than its end counts
+    as one more rollback, unless the node may just be lagging. `is_current` means that it is not lagging.
     """
     if latest is None:
         return 0

@@ -1,6 +1,6 @@
 """Formats the row changes in a log entry for `raftkv log --rows`. See `keyspace.layout` for the row format.
 
-`db` is the physical database, which differs from the client's database only after SWAPDB.
+The output shows database numbers as stored on disk, which differ from those that clients use after SWAPDB.
 """
 
 from __future__ import annotations

@@ -119,9 +119,9 @@ class ClusterShape:
 
 
 def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
-    """Return the topology `wanted`, plus which shards were removed and whether it started unsharded.
+    """Return the requested topology `wanted`, updated with changes from earlier runs, such as removed shards.
 
-    These facts come from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
+    The changes are read from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
     """
     try:
         saved = _read_cluster_file(path / _CLUSTER_FILE)
@@ -142,8 +142,8 @@ class ClusterDir:
     def __init__(self, path: Path, shape: ClusterShape) -> None:
         """Create the directory if necessary, and lock it.
 
-        Raises ConfigError if it is in use or was not created for this topology, and DataDirRefused if its
-        data has an unsupported format.
+        Raises ConfigError if the directory is in use or was created for a topology other than `shape`. Raises
+        DataDirRefused if its data has an unsupported format.
         """
         self.path = path
         self.shape = shape

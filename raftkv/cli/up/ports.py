@@ -24,9 +24,9 @@ _HTTP_PORT_OFFSET = 1000
 def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
     """Assign default standalone, Sentinel and HTTP ports where `shape` leaves them unset.
 
-    A kind of port stays disabled on all nodes if any node's default is in use or in `reserved`. Return the
-    new topology, and a notice for each such kind. Raises ConfigError if there are Sentinel ports but no
-    standalone ports.
+    Each of these three listeners stays disabled on all nodes if any of its default ports is in use or in
+    `reserved`. Return the new topology, and a warning for each such listener. Raises ConfigError if there are
+    Sentinel ports but no standalone ports.
     """
     defaults = (
         ("standalone_port", STANDALONE_PORT, "no standalone ports"),

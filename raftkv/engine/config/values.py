@@ -34,10 +34,10 @@ class Scope(StrEnum):
 
 
 class Derived(int):
-    """A size that was derived from the available memory instead of being set by the operator.
+    """An `int` that marks a size setting as computed from the available memory, not set by the operator.
 
-    `dataclasses.replace` on a `ServerConfig` recomputes these sizes, but keeps plain integers.
-    Code that reads a size for each request stores `int(size)`, because Python is faster with a plain `int`.
+    Such settings are recomputed when a `ServerConfig` is copied with `dataclasses.replace`. On hot paths,
+    convert the value to a plain `int`, which is faster.
     """
 
     __slots__ = ()

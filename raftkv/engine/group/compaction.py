@@ -1,4 +1,4 @@
-"""Compacts the state to free disk space, and to remove tombstones that slow down scans.
+"""Compacts the RocksDB database (the *state*) to free disk space and remove tombstones that slow down scans.
 
 While disk space is low, there are no new writes to trigger the flushes and compactions that would free it, so
 the state is flushed and compacted once a second if it has changed. Automatic compactions are disabled

@@ -1,6 +1,6 @@
-"""Tracks flushes of the state to disk, whether requested by an operator or automatically.
+"""Tracks flushes of the applied data to disk, whether requested by an operator or automatically.
 
-Invariant: `_done` <= `_requested`. The flush with number n is done once `_done` >= n.
+Flush requests are numbered in sequence. Completing one request also completes all earlier ones.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raftkv.engine.storage.threads import Loop
 
 
 class Flushes:
-    """Flushes one group's state on a background thread, and keeps flush statistics."""
+    """Flushes a Raft group's applied data to disk on a background thread, and keeps flush statistics."""
 
     def __init__(
         self,
@@ -26,7 +26,8 @@ class Flushes:
     ) -> None:
         """Start the thread that runs `flush`, which writes the applied data to disk.
 
-        `on_flushed` is called after each flush. `count_changes` returns the total changes, for statistics.
+        `on_flushed` is called after each flush. `count_changes` returns the number of data changes since
+        startup, which is used only for statistics.
         """
         self._on_flushed = on_flushed
         self._flusher = loop.start_writer("flush", flush, self._on_done)
@@ -63,7 +64,7 @@ class Flushes:
         )
 
     def _on_done(self, number: int) -> None:
-        """Record that the flush requests up to sequence number `number` are done, and call `on_flushed`."""
+        """Mark the flush requests up to sequence number `number` as done, and run the completion callback."""
         now_ns = self._clock.now_ns()
         self._took_ns = now_ns - self._began_ns
         self._began_ns = now_ns  # start of the next flush, if one is pending

@@ -33,7 +33,7 @@ class Forwarder:
         send: Callable[[Message], None],
         wake: Callable[[], None],
     ) -> None:
-        """Create the forwarder. `incarnation` identifies this run of the node's process.
+        """Set up write forwarding to the leader. `incarnation` is an id that changes with each restart.
 
         `batcher` decides when to send the writes in `queue`. `wake` schedules the Raft group's main loop.
         """
@@ -88,8 +88,8 @@ class Forwarder:
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Remove and return the unanswered batches that were forwarded in a term before `applied_term`.
 
-        They will never be applied. If the old leader hung, the batches that could have caused the hang are
-        marked to be rejected instead of retried.
+        They can no longer be committed. If the old leader hung, any batch that may have caused the hang is
+        marked as unsafe to retry.
         """
         lost = self.outbox.take_lost(applied_term)
         for batch in lost:

@@ -1,6 +1,6 @@
 """Forwards writes from a follower to the leader, and finds their results in the log.
 
-    origin, a follower                leader of term 7                  the log, on every node
+    follower (the *origin*)           leader of term 7                  the log, on every node
     batches 1, 2, 3  -- Forward -->   queues 1, 2, 3 in this order, ->  rows and replies in entries of term 7,
     (resent after a timeout)          each once                         marked (node, incarnation, number)
     replies to 1, 2, 3 when it has stored these entries  <--------------'
@@ -118,12 +118,9 @@ class ForwardOutbox:
         return self._message(waiting, to)
 
     def resend(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
-        """Return the messages that resend unanswered batches to the leader `to`, or [] if no retry is due.
-
-        A retry normally resends the oldest 1 MB. If only those batches get applied, the next retry resends
-        all the rest, because the leader ignores every batch after a gap, and partial retries would never
-        catch up with new writes.
-        """
+        """Return the messages that resend unanswered batches to the leader `to`, or [] if no retry is due."""
+        # Normally resend the oldest 1 MB. If only those batches get applied, resend all the rest next: the
+        # leader ignores every batch after a gap, so partial retries would never catch up with new writes.
         if not self.has_unanswered:
             return []
         oldest = next(iter(self._open.values()))
@@ -147,13 +144,12 @@ class ForwardOutbox:
     def keep_alive(self, *, to: int, real_ns: int) -> Forward | None:
         """Return a keepalive to show the leader `to` that clients still await replies. None if not due.
 
-        No keepalive is sent while a cancellation is in flight, or the leader could resume canceled batches.
-        `real_ns` is the current monotonic time, because `DeadlineClock` can slow down.
+        `real_ns` is the current monotonic time, not `DeadlineClock` time.
         """
         if not self.has_unanswered:
             return None
         oldest = next(iter(self._open.values()))
-        if oldest.payload == CANCELLATION:
+        if oldest.payload == CANCELLATION:  # a keepalive could make the leader resume the canceled batches
             return None
         if real_ns - max(self._keepalive_ns, oldest.batch.proposed_ns) < _KEEPALIVE_NS:
             return None
@@ -163,10 +159,10 @@ class ForwardOutbox:
     def on_applied(
         self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Any]], now_ns: int
     ) -> list[BatchResult]:
-        """Return the results that an applied log entry contains for batches forwarded by this node.
+        """Complete this node's forwarded batches that ran in a newly applied entry. Return their results.
 
-        `term` and `answers` come from the entry, and `replies_in` extracts an answer's client replies.
-        Completed batches are no longer tracked as in flight.
+        `term` is the entry's term. `answers` are the results that it records for the batches of all
+        followers, and `replies_in` extracts the client replies from one of them.
         """
         results: list[BatchResult] = []
         for answer in answers if term == self._term else ():
@@ -248,7 +244,7 @@ class ForwardOutbox:
 
 @dataclass(slots=True)
 class _Sender:
-    """The leader's forwarding state for one run of a follower's process."""
+    """The leader's record of the writes forwarded by one follower. A restarted follower gets a new record."""
 
     #: Number of the last accepted batch.
     taken_number: int = 0
@@ -285,9 +281,9 @@ class ForwardInbox:
     def take(self, forward: Forward) -> ForwardedBatch | None:
         """Accept a follower's forwarded batch if it is the next in sequence, and return it decoded.
 
-        Return None for a duplicate, or if an earlier batch is missing. A cancellation is accepted even if
-        earlier batches are missing. This node must be the leader of `forward.term`. Raises CorruptEntry if
-        the payload is invalid.
+        Return None for a duplicate or out-of-order batch. Only a request to cancel all earlier batches may
+        skip sequence numbers. This node must be the leader of `forward.term`. Raises CorruptEntry if the
+        payload is invalid.
         """
         self.enter_term(forward.term)
         source = forward.sender, forward.incarnation
@@ -305,10 +301,10 @@ class ForwardInbox:
         return batch
 
     def on_contact(self, forward: Forward, queue: WriteQueue) -> None:
-        """Mark the sender of `forward` as responsive, and requeue the writes suspended while it was not.
+        """Mark the follower that sent `forward` as responsive, and return its suspended writes to `queue`.
 
-        Call this after `take`. Does nothing unless `forward` is a keepalive or an accepted batch: if an
-        earlier message is missing, it may have canceled the suspended writes.
+        Call this after `take`. A batch that arrived out of order does not count as contact, because the
+        missing message may have canceled those writes.
         """
         sender = self._senders.get((forward.sender, forward.incarnation))
         if sender and (forward.number <= sender.taken_number or forward.number == _KEEPALIVE_NUMBER):

@@ -39,7 +39,7 @@ class LogHolds:
         self._failed_ns = 0
 
     def hold(self, name: bytes, first: int) -> None:
-        """Retain the entries from `first` on for agent `name`, replacing its previous hold. 0 releases it."""
+        """Set the first log index to retain for the backup agent `name`. With 0, retain nothing for it."""
         self._holds.pop(name, None)
         if first:
             self._holds[name] = first, self._clock.now_ns() + HOLD_SECONDS * _SECOND_NS
@@ -89,8 +89,8 @@ class LogHolds:
     def lag_ms(self, applied_index: int, now_ms: int) -> int:
         """Return the backup lag: the age of the latest restore point at cluster time `now_ms`.
 
-        The lag is 0 if the archive includes `applied_index` and the restore point is at most 30 seconds old.
-        The age limit makes a stopped backup agent visible even if there are no writes.
+        A backup that includes entry `applied_index` has no lag, unless its restore point is over 30 seconds
+        old. That exception reveals a stopped backup agent even if there are no writes.
         """
         age_ms = max(0, now_ms - self._complete_ms)
         return age_ms if applied_index > self.archived_index or age_ms > SILENCE_SECONDS * 1000 else 0

@@ -138,17 +138,17 @@ class Proposer:
         self.pause(self._requested_pause_ns)
 
     def set_blocked_clients(self, wake_blocked: Callable[[], None] | None) -> None:
-        """Register the callback that retries blocking commands, or None while no client is blocked.
+        """Set the callback that retries blocking commands such as BLPOP. Pass None if no client is blocked.
 
-        It is called after each proposal that empties the write queue. Any writes that it submits are proposed
-        immediately, so they share that proposal's message and fsync.
+        The callback runs after each proposal that empties the write queue, so that the unblocked writes can
+        share that proposal's message and fsync.
         """
         self._wake_blocked = wake_blocked
 
     # -- events -----------------------------------------------------------------------------
 
     def begin_iteration(self) -> bool:
-        """Start one pass of the group's main loop, and delete expired data if `request_expiry` was called.
+        """Prepare for a pass of the Raft group's main loop, and run any scheduled deletion of expired data.
 
         Return True if commands are still queued because they did not fit into the previous log entry.
         """
@@ -178,7 +178,7 @@ class Proposer:
             self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
 
     def on_leader_tick(self) -> None:
-        """Set aside the writes of unresponsive followers, and drop them once their clients have timed out."""
+        """Suspend queued writes forwarded by now unresponsive followers, and drop them after a timeout."""
         config = self._settings.config
         wait_ms_max = 2 * config.busy_ms_max + config.request_timeout_ms
         inbox = self._inbox
@@ -191,7 +191,7 @@ class Proposer:
         self._inbox.enter_term(self._core.current_term)
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
-        """Drop proposals from terms before `applied_term`. Return the batches whose clients are waiting."""
+        """Remove proposals from terms before `applied_term`, and return their unanswered write batches."""
         self.recovered_term = applied_term
         return self.pending.pop_all() if self.pending.term < applied_term else []
 
@@ -236,11 +236,8 @@ class Proposer:
                 self._propose_unblocked(now_ns)
 
     def _propose_unblocked(self, now_ns: int) -> None:
-        """Retry blocking commands, such as BLPOP, after a proposal, and propose their writes immediately.
-
-        Does nothing if writes are queued or stalled, or after slow commands: a blocked client may have
-        disconnected meanwhile, and an element popped for it would be lost.
-        """
+        """Retry blocking commands, such as BLPOP, and propose their writes. Skipped under heavy load."""
+        # After a delay, a blocked client may have disconnected, and an element popped for it would be lost.
         queue = self._queue
         if (
             self._wake_blocked is None
@@ -278,11 +275,11 @@ class Proposer:
         return not self._batcher.is_backed_up
 
     def make_entry(self, first: PendingBatch | None = None, *, cleanup_count: int = 0) -> EntryId:
-        """Build an entry, propose it, and return its id. Check `may_make_entry` first.
+        """Build and propose a log entry, which may be empty. Requires `may_make_entry` to be True.
 
-        If `first`, the batch at the front of the queue, is given, run queued commands until the entry is
-        full. Remove up to `cleanup_count` expired items. With neither, the entry holds only a timestamp.
-        Commands that change nothing may be answered without an entry; the last entry's id is then returned.
+        The entry removes up to `cleanup_count` expired items. To fill it with queued commands, pass the head
+        of the write queue as `first`. Return the new entry's id, or the previous entry's id if the commands
+        changed nothing and were answered without being logged.
         """
         core = self._core
         machine = self._machine
@@ -371,10 +368,9 @@ class Proposer:
 
         Return True if the replies were sent. `own` pairs each batch with its replies, and `changes` is their
         combined effect. Do not call this if any batch was forwarded: followers get results only from the log.
-
-        As for a read, the whole log must be applied, and the lease must still be valid after execution. The
-        write queue must also be empty, because only applied entries extend the deadlines of queued writes.
         """
+        # As for a read, the whole log must be applied, and the lease must still be valid after execution. The
+        # write queue must also be empty, because only applied entries extend the deadlines of queued writes.
         core = self._core
         now_ns = self._clock.now_ns()
         if core.last_applied < core.last_index or self._queue.has_any or not self._has_lease(now_ns):

@@ -87,7 +87,7 @@ class LogRetention:
         return self._log.first_index
 
     def on_flushed(self) -> None:
-        """Drop unneeded entries, after a flush has made more of the state durable. Raises StorageFailure."""
+        """Compact the log after applied data was flushed to disk. Raises StorageFailure on a disk error."""
         self._segments.end_segment()
         self._maybe_drop()
 
@@ -139,7 +139,7 @@ class LogRetention:
     def _held_index(self) -> int:
         """Return the highest log index that can be compacted without breaking a backup or snapshot transfer.
 
-        Transfers that need an already compacted entry are ignored. Without any, return the log's last index.
+        This is the log's last index if none is in progress. Any that need a compacted entry are ignored.
         """
         index = self._log.last_index
         if (first_held := self.holds.first_held(self._log.first_index)) is not None:
@@ -180,9 +180,9 @@ class _End(NamedTuple):
 class Segments:
     """Computes the index up to which the Raft log must be compacted to reach a given size.
 
-    To avoid reading entries, it records the log's last index and size at each state flush. The entries
-    between two such records are a *segment*. Queries round to whole segments, because each compaction takes
-    work, and return the last index to drop, or 0 for none. The log itself is never modified.
+    To avoid reading entries, it records the log's last index and size whenever the database is flushed. The
+    entries between two such records are a *segment*. Results are rounded to whole segments, which keeps
+    compactions infrequent. A result of 0 means that nothing should be compacted.
     """
 
     def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
@@ -201,7 +201,7 @@ class Segments:
         self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
 
     def end_segment(self) -> None:
-        """Record the log's last index and size, and drop older records that are compacted or too close."""
+        """Add a segment boundary at the end of the log. Merge small segments and drop compacted ones."""
         first = self._first_end()
         newest = _End(self._log.last_index, self._log.appended_bytes)
         bytes_min = (newest.offset - first.offset) // _SEGMENTS_COUNT
@@ -217,12 +217,12 @@ class Segments:
         return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
 
     def keeping_at_least(self, size_bytes: int) -> int:
-        """Return the index to compact up to, leaving at least `size_bytes` of flushed entries."""
+        """Return the index to compact up to, keeping at least `size_bytes` of log before the last flush."""
         offset = self._ends[-1].offset - size_bytes
         return max((end.last_index for end in self._ends if end.offset <= offset), default=0)
 
     def keeping_at_most(self, size_bytes: int) -> int:
-        """Return the index to compact up to, leaving at most `size_bytes`, including unflushed entries."""
+        """Return the index to compact up to, so that at most `size_bytes` of log remain."""
         return self._index_from(self._log.appended_bytes - size_bytes)
 
     def dropping_at_least(self, size_bytes: int) -> int:

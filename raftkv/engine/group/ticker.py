@@ -1,8 +1,8 @@
 """Decides when a node ticks: every 10 ms while it has work, and otherwise at its next deadline.
 
 After each tick, the node's components report when they need the next one. If that is more than a tick away,
-the node is *idle* until then. Input wakes an idle node, which ticks before handling it, so input handlers can
-rely on a recent tick for deadlines and for the clock check.
+the node is *idle* until then. An idle node ticks before it handles any input. Each tick also compares the
+lease clock with the machine's other clocks, to detect clock faults.
 
 Idle periods do not weaken the checks that leases rely on:
 
@@ -59,10 +59,10 @@ class Ticker:
         set_timer: Callable[[int], None],
         run: Callable[[_Callback], None],
     ) -> None:
-        """Set the ticker's callbacks. The caller then runs the first `tick`.
+        """Set the callbacks, including `on_tick`, which does each tick's work. Call `tick` to begin.
 
-        `next_due_ns` returns the earliest deadline of all components. `set_timer` schedules `tick` after a
-        delay in nanoseconds, replacing the previous timer. `run` calls a function, and stops the node if it
+        `next_due_ns` returns the time by which the next tick is needed. `set_timer` schedules `tick` after a
+        delay in nanoseconds, replacing the previous timer. `run(f)` calls `f`, and stops the node if `f`
         raises.
         """
         self._on_tick = on_tick
@@ -71,7 +71,7 @@ class Ticker:
         self._run = run
 
     def add_listener(self, listener: Callable[[int], None]) -> None:
-        """Call `listener` after each tick, with the time at which the next one is due."""
+        """Call `listener` after each tick, passing the next tick's due time in monotonic nanoseconds."""
         self._listeners.append(listener)
 
     def on_input(self) -> None:

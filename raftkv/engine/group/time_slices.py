@@ -1,8 +1,8 @@
 """Keeps one client's long pipeline from delaying other clients' writes, by limiting its time per entry.
 
-The state machine may run a whole batch in one step, without checking the clock. This doubles the speed of
-2,000 insertions into one tree, but takes 100 ms, and another client's write has to wait for three such
-entries. A pipeline therefore runs in whole batches only while no other client is writing.
+Running a whole batch of commands without interruption can be twice as fast, but may take 100 ms (for 2,000
+insertions), and another client's write has to wait for three such batches. A pipeline therefore runs
+uninterrupted only while no other client is writing. Otherwise it gets a time limit, its *time slice*.
 
 Short time slices make the pipeline up to five times slower, so they are shortest right after another client's
 write, and grow while the other clients are idle. A client that writes once per second has little impact.
@@ -54,8 +54,8 @@ class LongPipelines:
     def begin_batch(self, batch: PendingBatch, now_ns: int) -> TimeSlice | None:
         """Record that a batch is about to run, and return its time limit, or None for no limit.
 
-        A batch is limited if it is part of a long pipeline and other clients wrote recently. While no
-        pipeline is tracked, the call can be skipped for batches of at most `LONG_PIPELINE_COUNT` commands.
+        A batch is limited if one of its clients recently pipelined more than `LONG_PIPELINE_COUNT` commands
+        and other clients are also writing.
         """
         if not self.by_client and max(map(itemgetter(2), batch.waiters)) <= LONG_PIPELINE_COUNT:
             return None

@@ -129,7 +129,7 @@ class Writes:
         return batch
 
     def maybe_make_space(self, *, for_pipeline: bool = False) -> bool:
-        """Return True if the write queue is below its memory limit, after releasing answered batches.
+        """Release the memory of completed writes if needed. Return True if the queue has space for more.
 
         Set `for_pipeline` for a client that already has pending writes, to apply a stricter limit.
         """
@@ -253,10 +253,8 @@ class Writes:
     def on_tick(self, *, is_busy: bool) -> None:
         """Fail the writes whose deadline has passed, and resend forwarded batches that may have been lost.
 
-        Deadlines are suspended while other local writes are completing, and extended to twice the
-        `busy_ms_max` setting while only other nodes' writes are. Large writes get extra transfer time if
-        there is a leader. `is_busy` means that committed entries are still being applied, in which case
-        writes that were already proposed or forwarded do not time out.
+        Deadlines are extended for large writes, and while other writes are completing. Set `is_busy` while
+        committed entries are waiting to be applied, to keep proposed or forwarded writes from timing out.
         """
         core = self._core
         now_ns = self._deadline_clock.now_ns
@@ -278,10 +276,10 @@ class Writes:
         self._forwarder.on_tick()
 
     def _shortening_ns(self) -> int | None:
-        """Return the time to subtract from the deadlines of queued writes while no leader is available.
+        """Return how much earlier queued writes should time out, so that they fail fast without a leader.
 
-        This reduces their timeout from `request_timeout_ms` to `leader_wait_ms`. Return None (normal
-        deadline) if this node is the leader, has caught up with it, or has only just found a new leader.
+        Return None (normal timeout) if this node is the leader, has caught up with the leader, or found the
+        leader within the last `leader_wait_ms`.
         """
         core = self._core
         config = self._settings.config
