@@ -87,7 +87,7 @@ def simulation(raftkv_seed: int) -> Simulation:
 
 @pytest.hookimpl(hookwrapper=True)  # a project with an old pluggy could not load `wrapper=True`
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, Any, None]:
-    """Run an async test inside its `simulation` fixture. If it fails, add the command that reproduces it."""
+    """Run an async test in its `simulation` fixture. On failure, report the command line to reproduce it."""
     if _SEED not in pyfuncitem.fixturenames:
         yield
         return

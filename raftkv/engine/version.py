@@ -1,4 +1,4 @@
-"""The cluster version, which selects the formats of rows, entries and forwarded commands.
+"""The cluster version: the version of the storage and replication formats that all members use.
 
 A release that changes one of these formats defines a new cluster version, and keeps writing the older format
 until the cluster has reached it. A new command or a corrected reply needs no cluster version, because
@@ -10,7 +10,7 @@ row have the same format:
 
     +---------+----------------------------------------------- ... -+
     | version | first release that supports this version, in UTF-8  |
-    | 2       |                                                     |
+    | 2 bytes |                                                     |
     +---------+----------------------------------------------- ... -+
 """
 

@@ -74,7 +74,7 @@ def snapshot_steps(
     on_blocker: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
-    """Yield the commands that import an RDB snapshot, resuming after the step `last`.
+    """Yield the commands that import an RDB snapshot, resuming after `last`, the last imported command.
 
     An unsupported key is reported to `on_blocker`, and is skipped unless the callback raises. A key that
     loses numeric precision is reported to `on_rounding`. Function libraries are included only if
@@ -108,7 +108,7 @@ class StreamParser:
     """Incrementally parses a Redis replication stream into commands and their resume positions."""
 
     def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
-        """Prepare to parse the replication stream from the position after `last`, the last imported step.
+        """Prepare to parse a Redis replication stream, resuming after `last`, the last imported command.
 
         `is_alone` is True for a standalone source, and False for one master of a Redis Cluster. FUNCTION
         commands are skipped unless `has_functions` is set. An argument over `string_bytes_max` fails the
@@ -130,8 +130,8 @@ class StreamParser:
     def feed(self, data: bytes) -> list[Step]:
         """Parse more of the replication stream, and return the commands that are now complete.
 
-        Raises AdminError for an invalid or unsupported command, and MustStartOver if a Redis Cluster master
-        flushed or swapped a database.
+        Raises AdminError for an invalid or unsupported command. Raises MustStartOver, which restarts the
+        import, if the source is a Redis Cluster and one of its masters flushed or swapped a database.
         """
         self._parser.feed(data)
         steps: list[Step] = []

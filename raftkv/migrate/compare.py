@@ -136,7 +136,7 @@ class _Master(_Server):
         self.state.has_field_expiry = of_fields is not None
 
     async def ask(self, requests: Sequence[Request]) -> list[Any]:
-        """Send a pipeline and return its replies, then record the server's time in `state.now_ms`."""
+        """Send a pipeline and return its replies. Also fetch the server's TIME, for later expiry checks."""
         *replies, time = await super().ask([*requests, (b"TIME",)])
         if type(time) is hiredis.ReplyError:
             raise self.failure((b"TIME",), time)
@@ -208,7 +208,7 @@ class _Comparison:
         return _Server(client, str(address), [range(*each) for each in slots])
 
     async def _at_standalone_port(self, node: Address) -> _Server:
-        """Return a connection to the non-cluster-mode port of `node`, which serves the databases above 0."""
+        """Return a connection to the port on which `node` acts as a standalone Redis and supports SELECT."""
         report = decode_reply(node, await self._cluster.on_node(node, "RAFT", "INFO", "JSON"), NodeReport)
         own = next(each for each in report.members if each.node_id == report.node_id)
         port = own.ports[list(ADDRESS_KINDS).index("tls_standalone" if node.tls else "standalone")]
@@ -302,7 +302,10 @@ class _Comparison:
             await self._run_checks(master, target, batch)
 
     async def _run_checks(self, master: _Master, target: _Server, checks: list[KeyCheck]) -> None:
-        """Run key checks concurrently, combining their requests into one pipeline per server and round."""
+        """Compare keys between `master` and `target` by running `checks`, and report any differences.
+
+        The checks are interleaved so that their requests can be pipelined.
+        """
         servers = master, target
         #: The unfinished checks, each with its key and the replies to its last requests.
         running: list[tuple[bytes, Check, Any]] = [(check.key, check.run(), None) for check in checks]
@@ -340,7 +343,7 @@ def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Ow
 async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
     """Send each server its pipeline concurrently, and return one list of replies per server.
 
-    An error that concerns a single key, such as WRONGTYPE, is replaced by the class KeyChanged as a marker.
+    An error reply about a single key, such as WRONGTYPE, appears in the result as the sentinel `KeyChanged`.
     Any other error reply raises AdminError.
     """
     found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))

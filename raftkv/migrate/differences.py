@@ -222,9 +222,9 @@ class KeyCheck:
     ) -> Check:
         """Compare a set or hash by scanning it on each server. Return the first difference, or "".
 
-        `command` is SSCAN or HSCAN, and `content_of` parses the elements of one reply. `compare_page` checks
-        them against the other server. It receives the scanned side (SOURCE or TARGET), the elements, and
-        whether both servers are already known to have them.
+        `command` is SSCAN or HSCAN, and `content_of` parses the elements of one reply. `compare_page(side,
+        elements, is_on_both)` checks the elements from one side (SOURCE or TARGET) against the other.
+        `is_on_both` is True if both servers are already known to have them.
         """
         replies = yield from _ask_both(command, self.key, 0, b"COUNT", self._page_count)
         (source_cursor, source_items), (target_cursor, target_items) = replies

@@ -4,7 +4,7 @@ JSON modules differ in how they interpret paths and arithmetic. The JSON command
 each batch, and the source's current documents are appended instead. The copies and the import position are
 written atomically, so the importer can be killed at any time.
 
-A copy is newer than its batch, so it could break the commands in between, which have yet to be imported:
+A copied document is ahead of the replication stream, so it could break commands that are not imported yet:
 
 1. The source runs JSON.DEL k, RPUSH k, DEL k and JSON.SET k. The copy made for JSON.DEL makes RPUSH fail.
 2. The source runs JSON.SET a and RENAME a b. JSON.SET has nothing left to copy, so RENAME finds no key.
@@ -79,7 +79,8 @@ class JsonRewriter:
         """Return `batch` with its JSON commands replaced by writes of the source's current documents.
 
         Return None if the documents are too large for one batch, so that the caller splits it. Raises
-        AdminError if a document cannot be copied, and MustStartOver if a SWAPDB invalidates the copies.
+        AdminError if a document cannot be copied. Raises MustStartOver if the source ran SWAPDB while
+        documents were being copied.
         """
         steps: list[Step] = []
         stale: set[_Key] = set()
@@ -163,10 +164,10 @@ class JsonRewriter:
     def _copies(
         self, last: Step, payloads: dict[_Key, bytes | None], expiries: dict[_Key, int]
     ) -> list[Step]:
-        """Return the steps that write the source's JSON documents and expiry times to the cluster.
+        """Return the commands that copy the source's JSON documents and expiry times to the cluster.
 
-        `payloads` and `expiries` hold the source's DUMP and PEXPIRETIME replies. All steps get the stream
-        position of `last`. Raises AdminError if raftkv cannot store a document.
+        `payloads` and `expiries` hold the source's DUMP and PEXPIRETIME replies. Each command is tagged with
+        the replication offset of `last`. Raises AdminError if raftkv cannot store a document.
         """
         steps: list[Step] = []
         for (db, key), expires_ms in expiries.items():

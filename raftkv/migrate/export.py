@@ -3,7 +3,7 @@
 A running cluster is first backed up to a temporary archive, which gives a single point in time across all
 shards, even during a slot migration. The shards are then restored to a scratch directory and converted.
 
-An export that runs as root switches to the owner of the output directory.
+If run as root, the export drops privileges to the user who owns the output directory.
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ def export_backup(
 def temporary_export(
     selection: Selection, pattern: re.Pattern[bytes] | None, directory: Path, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
-    """Export a restore point to a temporary RDB file in `directory`, optionally filtered by key `pattern`.
+    """Export the selected backup to a temporary RDB file in `directory`, and yield the file's path.
 
-    The output is deterministic, so an interrupted import can resume from a new export. Raises AdminError,
-    StorageFailure or OSError if the backup cannot be restored or the file cannot be written.
+    If `pattern` is given, only matching keys are exported. The output is deterministic, so an interrupted
+    import can resume from a new export. Failures raise AdminError, StorageFailure or OSError.
     """
     become_owner(directory)
     with contextlib.ExitStack() as stack:

@@ -4,9 +4,10 @@
     file -----------------------> `batches`
     archive --`export`--> file
 
-An import has one *part* per source master, or a single part for a file. Each shard stores its position in
-each part atomically with the data, so the importer can be killed at any time. The next run resumes at the
-earliest position and skips the commands that a shard has already applied.
+The diagram shows the data flow through this package's modules. Each input (a source master or a file) is
+called a *part*. Every shard stores its resume position for each part atomically with the data, so the
+importer can be killed at any time. The next run resumes at the earliest position and skips the commands that
+a shard has already applied.
 """
 
 from __future__ import annotations
@@ -143,9 +144,9 @@ async def _settled_masters(source: Source) -> dict[str, Source]:
 
 
 async def _current_master(masters: dict[str, Source], part: str) -> Source:
-    """Return the master that now owns the slots of `masters[part]`, and update that entry.
+    """Rediscover the source master `masters[part]` after a possible failover. Store and return the result.
 
-    The master changes after a failover in the source. Raises MustStartOver if the slots were redistributed.
+    Raises MustStartOver if the source cluster was resharded, so that no master owns the same slots.
     """
     if part == _WHOLE:
         return masters[part]
@@ -220,7 +221,7 @@ def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
 
 
 def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
-    """Report the unsupported key that `text` describes. Raises AdminError without --skip-unsupported."""
+    """Handle an unsupported key: report `text` if --skip-unsupported is set, otherwise raise AdminError."""
     if not options.skips_unsupported:
         advice = "" if options.follows else ", and --skip-unsupported skips them"
         raise AdminError(f"{text}. `raftkv import check` lists such keys{advice}")
@@ -402,10 +403,10 @@ class _PartImporter:
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
     async def _apply(self, batch: list[Step], origin: RdbReader | JsonRewriter) -> None:
-        """Apply a batch to the cluster. `origin` is the snapshot's reader or the stream's JSON rewriter.
+        """Apply a batch of imported commands to the cluster, bisecting it if it is too large or rejected.
 
-        A batch that is too large or is rejected is retried in halves. Raises AdminError if a single command
-        is rejected.
+        `origin` is an RdbReader for commands from the snapshot, and a JsonRewriter for commands from the
+        replication stream. Raises AdminError if a single command is rejected.
         """
         last = batch[-1]
         is_stream = isinstance(origin, JsonRewriter)
@@ -442,7 +443,7 @@ class _PartImporter:
     async def _apply_shares(
         self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
     ) -> None:
-        """Send each shard its commands from `shares` concurrently, advancing its import position to `after`.
+        """Send each shard its commands from `shares` concurrently, and save `after` as its resume position.
 
         Commands that a shard has already applied are skipped. `is_stream` is True if the commands come from
         the replication stream rather than the snapshot.
@@ -553,7 +554,7 @@ async def _copy_parts(
     options: ImportOptions,
     reporter: Reporter,
 ) -> int:
-    """Import the data that the import `running` has not copied yet, then finish it. Return the key count."""
+    """Copy the remaining data from `source`, and finish the import. Return the number of snapshot keys."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
     if not running.parts <= set(names):
@@ -597,9 +598,9 @@ async def _watch(
 ) -> None:
     """Report replication lag periodically, and raise ImportEnded when another process ends the import.
 
-    The lag is summed over `parts`, the importers of the source's masters. Polling is needed because an
-    importer sends no requests to the cluster while its source is idle.
+    The lag is the total over `parts`, which has one importer per source master.
     """
+    # Polling is needed because an importer sends no requests to the cluster while its source is idle.
     lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
     last_sample_s = time.monotonic()
     has_announced = False
@@ -643,7 +644,10 @@ async def copy_users(source: Source, target: TargetCluster, reporter: Reporter) 
 async def finish(
     source: Source | None, target: TargetCluster, reporter: Reporter, *, timeout_seconds: float
 ) -> None:
-    """Finish the import once `source` is idle and fully replicated, or immediately if `source` is None."""
+    """Wait until `source` is idle and fully replicated, then copy its ACL users and finish the import.
+
+    If `source` is None, just finish the import. Raises AdminError on timeout or if no import is running.
+    """
     try:
         running = await target.running_import()
     except ForeignImport:

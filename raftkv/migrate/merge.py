@@ -97,8 +97,8 @@ return outcomes
 class _Chunk:
     """A group of commands that atomically restores all or part of the value of `key`.
 
-    The commands run on the key `name`, usually a temporary key, which is then renamed to `next_name`. In a
-    value's last chunk, `next_name` is `key`.
+    A large value is built in a temporary key, one chunk at a time. Each chunk writes to the key `name` and
+    renames it to `next_name`, which for the last chunk is `key` itself.
     """
 
     db: int
@@ -249,8 +249,8 @@ class _Merger:
     async def _send(self, chunks: list[_Chunk], reader: RdbReader) -> list[bytes]:
         """Restore each chunk (all or part of a value) on its shard, and return the outcomes in any order.
 
-        An outcome is "done", "expired", "kept" (the key already exists) or "lost" (the temporary key with the
-        earlier chunks is gone).
+        An outcome is "done", "expired", "kept" (an existing key was not overwritten) or "lost" (the partially
+        restored value has disappeared and must be sent again).
         """
         detail = f"{self.outcomes[b'done']:,} keys"
         self._reporter.progress("restoring", reader.offset, reader.size_bytes, unit=BYTES, detail=detail)

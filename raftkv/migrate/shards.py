@@ -82,7 +82,7 @@ class Router:
     """
 
     def __init__(self, slots: dict[int, SlotRanges]) -> None:
-        """`slots` maps each shard number to the slots that the shard owns."""
+        """Create a router from `slots`, which maps each shard number to the hash slots that it owns."""
         self._numbers = list(slots)
         self.table = build_table()
         self._owners = slot_owners(slots)
@@ -90,8 +90,8 @@ class Router:
     def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
         """Group a batch's commands by the number of the shard that must run them.
 
-        Commands such as MSET are split by key, and each part keeps the original's resume position. Raises
-        Unroutable if a command spans slots or databases and cannot be split.
+        Commands such as MSET are split by key. Raises Unroutable if a command spans slots or databases and
+        cannot be split.
         """
         if self._numbers == [NO_SHARD]:
             return {NO_SHARD: batch}

@@ -63,11 +63,8 @@ class SourceClient(NodeClient):
         self.source = source
 
     async def ask(self, *requests: bytes, seconds_max: float = REPLY_SECONDS_MAX) -> list[Any]:
-        """Send encoded requests as a pipeline, and return the replies.
-
-        An authentication failure raises a plain AdminError, because PasswordRefused would make the CLI prompt
-        for the raftkv cluster's password rather than the source's.
-        """
+        """Send encoded requests as a pipeline and return the replies. Raises AdminError if AUTH fails."""
+        # PasswordRefused would make the CLI prompt for the raftkv cluster's password, not the source's.
         try:
             return await super().ask(*requests, seconds_max=seconds_max)
         except PasswordRefused as refusal:

@@ -59,8 +59,9 @@ class Spool:
     """
 
     def __init__(self, directory: Path, part: str, import_id: bytes) -> None:
-        """Open or create the spool files named `part`, discarding data from imports other than `import_id`.
+        """Open or create the files in `directory` that buffer one source master's data.
 
+        `part` is their base name. Existing data is reused only if it belongs to the import `import_id`.
         Raises AdminError or OSError if the files are in use or cannot be opened.
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -151,10 +152,11 @@ class Receiver:
         reporter: Reporter,
         copied_offset: int = 0,
     ) -> None:
-        """Prepare to replicate from `master`. After a disconnect, `find_master` returns the current master.
+        """Prepare to replicate from `master` into `spool`. `find_master` rediscovers it after a disconnect.
 
-        `copied_offset` is the replication offset at which JSON documents were last copied directly from the
-        source, or 0. If the source fails over before that offset is received, the import must start over.
+        JSON documents are fetched separately, so they can be ahead of the replication stream. `copied_offset`
+        is the master's offset at the last such fetch, or 0. A failover before the stream reaches that offset
+        restarts the import.
         """
         self._copied_offset = copied_offset
         self._spool = spool
@@ -165,10 +167,10 @@ class Receiver:
         self.connection_error = ""
 
     async def run(self, *, follows: bool) -> None:
-        """Receive a snapshot if none was received yet. With `follows`, keep replicating until canceled.
+        """Download the master's snapshot if needed. If `follows` is set, keep replicating until canceled.
 
-        Reconnects on connection errors. Raises AdminError if the master rejects PSYNC, and MustStartOver if
-        the stream cannot be resumed.
+        Reconnects on connection errors. Raises AdminError if the master rejects PSYNC. Raises MustStartOver
+        if a partial resync is not possible.
         """
         while follows or not self._spool.replication_id:
             try:
@@ -267,10 +269,10 @@ class Receiver:
 
 
 class KeyReader:
-    """Reads keys directly from the master that a `Receiver` is replicating from.
+    """Reads current key values from the source master during an import.
 
-    A reply is returned only once the replication stream has been received up to the offset of the read. If a
-    failover then loses a write that the reply reflects, the partial resync fails, which reveals the loss.
+    Each read waits until the received replication stream has caught up with it. This ensures that the import
+    notices if a failover later loses the data that was read.
     """
 
     def __init__(self, spool: Spool, master: Source, find_master: Callable[[], Awaitable[Source]]) -> None:
@@ -286,8 +288,8 @@ class KeyReader:
     async def ask(self, requests: list[list[bytes]]) -> tuple[list[Any], int]:
         """Send a pipeline to the source master. Return (replies, its replication offset after the pipeline).
 
-        Retries on connection errors. Raises MustStartOver if the source's slots were redistributed, and
-        AdminError on other failures.
+        Retries on connection errors. Raises MustStartOver if the source cluster was resharded. Other failures
+        raise AdminError.
         """
         while True:
             try:

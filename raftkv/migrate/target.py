@@ -2,9 +2,9 @@
 
 The command is idempotent; see `server.rdb.imports`.
 
-Each shard has its own import state and positions. The first shard is authoritative: it starts first,
-is reset first, and finishes last. No batch is sent until all shards have the same import id, so their states
-show which step was interrupted:
+Each shard stores the import's id and its own resume positions. The lowest-numbered shard is authoritative: it
+starts first, is reset first, and finishes last. No batch is sent until all shards have the same import id, so
+their states show which step was interrupted:
 
     if a shard's import state                        the next run
     is from before the import restarted              resets the shard
@@ -49,12 +49,15 @@ class ImportPosition(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def place(self) -> tuple[bool, int, int]:
-        """A sort key in import order: (snapshot is complete, byte offset, commands done at that offset)."""
+        """A sort key that increases as the import progresses.
+
+        It is (whether the snapshot is imported, input byte offset, commands already applied at that offset).
+        """
         return not self.snapshot, self.offset, self.done_count
 
 
 def earliest(positions: Collection[ImportPosition | None]) -> ImportPosition | None:
-    """Return the earliest of the shards' import positions, or None if any shard has no position yet."""
+    """Return the resume position of the shard that is furthest behind, or None if a shard has not started."""
     known = [position for position in positions if position is not None]
     return min(known, key=lambda position: position.place) if known and len(known) == len(positions) else None
 
@@ -87,7 +90,7 @@ def _first_id(import_id: bytes) -> bytes:
 
 
 class ForeignImport(AdminError):
-    """A shard has an import in progress that does not match the first shard's import."""
+    """The shards disagree on which import is in progress, typically after a backup was restored."""
 
     def __init__(self, number: int, source: bytes) -> None:
         super().__init__(
@@ -129,7 +132,7 @@ class TargetCluster:
         return target
 
     async def maybe_refresh(self) -> bool:
-        """Refresh the shard list and slot map. Return False if the queried node's list is incomplete."""
+        """Refresh the cached cluster topology. Return False if the fetched one is missing shards or slots."""
         if (view := await fetch_view(self.first)) is None:
             return True
         slots = {shard.number: shard.slots for shard in view.shards}
@@ -151,8 +154,8 @@ class TargetCluster:
     async def _call(self, number: int, *words: Word) -> Any:
         """Send RAFT IMPORT `words` to shard `number`, and return the reply.
 
-        Raises ImportEnded if the import is no longer active, PositionMoved if another importer has advanced
-        it, and AdminError for other error replies.
+        Raises ImportEnded if the import was finished or aborted. Raises PositionMoved on a conflict with a
+        concurrent importer process. Other error replies raise AdminError.
         """
         try:
             return await self.clients[number].on_any("RAFT", "IMPORT", *words)
@@ -178,10 +181,10 @@ class TargetCluster:
         after: ImportPosition,
         arguments: list[bytes | int],
     ) -> None:
-        """Apply the commands in `arguments` on shard `number`, atomically moving its position to `after`.
+        """Atomically apply the commands in `arguments` on shard `number`, and save the import's progress.
 
-        `part` names the source master or file that this import position refers to. Raises PositionMoved if
-        another importer has moved the position from `before`, and Refused if the shard rejects the batch.
+        The resume position for `part` (a source master or file) advances from `before` to `after`. Raises
+        PositionMoved if the stored position is not `before`. Raises Refused if the shard rejects the batch.
         """
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
         await self._call(number, "APPLY", import_id, part, *positions, *arguments)
@@ -193,7 +196,7 @@ class TargetCluster:
         return Limits(string_bytes_max, command_bytes_max)
 
     async def router(self, running: RunningImport) -> Router:
-        """Build a router from each shard's slots, which cannot change during the import."""
+        """Fetch each shard's slots, and return a Router that assigns imported commands to shards."""
         slots = {}
         for number in running.positions:
             await self._call(number, "STATE")  # this waits until a follower is up to date
@@ -208,7 +211,7 @@ class TargetCluster:
     async def _import_states(self) -> dict[int, Any]:
         """Return each shard's reply to RAFT IMPORT STATE, by shard number.
 
-        Raises ForeignImport if a shard is running an import that the first shard is not.
+        Raises ForeignImport if the shards disagree on which import is in progress.
         """
         suspects: set[tuple[int, bytes]] = set()
         while True:
@@ -224,9 +227,9 @@ class TargetCluster:
             suspects = foreign  # the import may have finished between the requests
 
     async def running_import(self) -> RunningImport | None:
-        """Return the import in progress on the first shard, with the positions of all shards, or None.
+        """Return the import in progress, including each shard's resume positions, or None if there is none.
 
-        Raises ForeignImport if another shard is running a different import.
+        Raises ForeignImport if the shards disagree on which import is in progress.
         """
         replies = await self._import_states()
         if (first := replies[min(replies)]) is None:
@@ -265,7 +268,7 @@ class TargetCluster:
         return replace(running, positions=positions, stale_ids={})
 
     async def reset(self, running: RunningImport, suffix: bytes) -> RunningImport:
-        """Delete the imported data, and return the restarted import, whose new id ends with `suffix`."""
+        """Restart an import by deleting its data. Return its new state, with an id that ends in `suffix`."""
         new_id = _first_id(running.id) + b"-" + suffix
         ids = dict.fromkeys(running.positions, running.id) | running.stale_ids
         for number in sorted(ids):
@@ -277,7 +280,7 @@ class TargetCluster:
             await self._call(number, "END", running.stale_ids.get(number, running.id))
 
     async def end_all(self) -> None:
-        """Finish any import in progress on every shard, regardless of its id."""
+        """Force every shard to finish its current import, even if the shards run different imports."""
         for number in reversed(self.clients):
             if (state := await self._call(number, "STATE")) is not None:
                 await self._call(number, "END", state[0])

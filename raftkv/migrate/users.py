@@ -62,9 +62,9 @@ def _names_unknown_command(rule: bytes, table: CommandTable) -> bool:
 
 
 def _without(word: bytes, rules: list[bytes]) -> bytes:
-    """Return the ACL LIST token `word`, with its rule removed if that rule is in `rules`.
+    """Return the ACL LIST token `word` unchanged, or only its parentheses if it is one of `rules`.
 
-    Selector parentheses are kept: removing "+foo" from "(+foo" leaves "(".
+    Parentheses delimit ACL selectors and must stay balanced: removing "+foo" from "(+foo" leaves "(".
     """
     rule = word.strip(b"()")
     return word.replace(rule, b"") if rule in rules else word

@@ -57,14 +57,11 @@ def heartbeat_interval_ns(state: RaftState) -> int:
 
 
 def tick_due_ns(state: RaftState) -> int:
-    """Return the deadline for the next tick, or 0 if the node must tick at the regular interval.
+    """Return the time until which an idle node can skip its timer ticks, or 0 if it cannot skip any.
 
-    An idle leader skips every other heartbeat if the election timeout allows it, because heartbeats are the
-    main cost of an idle group. Any earlier tick sends the skipped heartbeat. None are skipped while a
-    follower is missing entries, because heartbeat replies drive its catch-up.
-
-    Regular ticks resume `_LATE_TICK_NS` before a timeout can expire, so that a local stall is not mistaken
-    for unresponsive peers, and an election starts exactly when its randomized timer expires.
+    To save CPU time, an idle leader omits every other heartbeat if the election timeout allows it and all
+    followers have caught up. Ticks resume shortly before any timeout, so that elections start on time and a
+    local stall is not mistaken for unresponsive peers.
     """
     log = state.log
     leader = state.leader
@@ -90,13 +87,19 @@ def tick_due_ns(state: RaftState) -> int:
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:
-    """Follower: restart the election timer on a keepalive from a leader stalled for under `busy_ms_max`."""
+    """Follower: restart the election timer when the leader reports that it is alive but stalled.
+
+    Such reports are ignored once the stall has lasted for `busy_ms_max`.
+    """
     if msg.sender == state.leader_id and state.now_ns - state.leader_message_ns < state.busy_ns_max:
         state.leader_contact_ns = state.election_timer_ns = state.busy_contact_ns = state.now_ns
 
 
 def on_busy_follower(state: RaftState, msg: Busy) -> None:
-    """Leader: count a stalled follower's keepalive toward check-quorum, for at most `busy_ms_max`."""
+    """Leader: count a follower as active for check-quorum when it reports that it is alive but stalled.
+
+    Such reports are ignored once the stall has lasted for `busy_ms_max`.
+    """
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is not None and state.now_ns - _last_contact_ns(leader, progress) < state.busy_ns_max:

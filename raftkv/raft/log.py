@@ -148,7 +148,8 @@ class RaftLog:
     def entries(self, first: int, end: int, bytes_max: int) -> list[Entry]:
         """Return entries in [first, end), up to `bytes_max` payload bytes but at least one.
 
-        A read from disk also stops at the first cached entry. Raises Compacted if `first` was compacted.
+        Fewer entries may be returned if the range is only partly cached in memory. Raises Compacted if the
+        entry at `first` was compacted.
         """
         assert first < end <= self.last_index + 1, f"invalid range [{first}, {end}), last {self.last_index}"
         start = first - self._cache_first
@@ -237,14 +238,14 @@ class RaftLog:
     def persist_to(self, entry_id: EntryId) -> bool:
         """Mark the write that ended with `entry_id` as durable. Return True if `persisted_index` advanced.
 
-        `entry_id` identifies a write, not a position in the log. The position alone would be unsafe:
+        `entry_id` is matched against the pending writes, because finding it in the log is not enough:
 
         1. Entry 5 of term 1 is being written.
         2. A leader of term 2 replaces it.
         3. A leader of term 3 has the entry of term 1 and puts it back.
         4. The first write is reported as complete.
 
-        The third write would count as durable, but a crash could still bring back the second.
+        The entry from step 3 would count as durable, although a crash could bring back the one from step 2.
         """
         writes = self._writes
         for write in writes:

@@ -25,12 +25,12 @@ from raftkv.raft.types import AppendEntries, Heartbeat, HistoryDiverged, StateLo
 
 
 def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
-    """Follower: raise StateLost or HistoryDiverged if the heartbeat proves that entries were lost.
+    """Follower: check a heartbeat for evidence of data loss.
 
-    Committed entries from `msg.term_start_index` on must have the leader's term. Checking that reveals a
-    divergence even if the leader has compacted the conflicting entries, and would otherwise replace this
-    node's state with a snapshot.
+    Raises StateLost if this node is missing an entry that it acknowledged. Raises HistoryDiverged if this
+    node and the leader have committed different entries.
     """
+    # Comparing terms reveals a conflict even if the leader has compacted it and would just send a snapshot.
     log = state.log
 
     def is_stale(index: int) -> bool:
@@ -73,11 +73,12 @@ def is_from_stale_leader(state: RaftState, msg: AppendEntries) -> bool:
     """True if `msg` conflicts with entries committed here because its sender is a deposed leader.
 
     This is possible if this node received a later leader's entries in a snapshot, without seeing that
-    leader's term (in Raft Figure 8: S4 follows S5, and gets a snapshot of S2 from after (c)).
+    leader's term.
 
     Raises HistoryDiverged if the conflict proves data loss instead: the sender has committed its conflicting
     entries, or a leader has already confirmed this node's commit index.
     """
+    # Example from Raft Figure 8: S4 follows S5, and gets a snapshot of S2 from after step (c).
     log = state.log
     if not _conflicts(log, msg, log.commit_index):
         return False

@@ -2,7 +2,8 @@
 
 Every `EntryKind.MEMBERSHIP` entry holds a complete `Membership`, so only the latest one in a log matters.
 Voter changes go through a joint membership, in which majorities of both the old and the new voters must
-agree. `reconfiguration` decides when a change may start.
+agree. `reconfiguration` decides when a change may start. For example, adding node 4 takes these steps, where
+"outgoing" is the old voter set:
 
     (voters 1 2 3) --AddMember-->    (voters 1 2 3, learner 4)
                    --it caught up--> (voters 1 2 3 4, outgoing 1 2 3)   joint
@@ -102,7 +103,7 @@ class Membership:
 
     @property
     def drained_ids(self) -> frozenset[int]:
-        """The members that hold a drain permit, and so may stop at any time."""
+        """The ids of the members that have permission to shut down, and so may stop at any time."""
         return frozenset(node_id for node_id, _ in self.drain_permits)
 
     @property
@@ -128,7 +129,7 @@ class Membership:
         return dict(self.addresses).get(node_id, b"")
 
     def drain_permit_of(self, node_id: int) -> int:
-        """Return the token that identifies a member's permission to stop, or NO_PERMIT if it has none."""
+        """Return the id of a member's drain permit (permission to shut down), or NO_PERMIT if it has none."""
         return dict(self.drain_permits).get(node_id, NO_PERMIT)
 
 
@@ -322,12 +323,14 @@ def initial_membership(voters: Iterable[int], addresses: Mapping[int, bytes] | N
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Return the payload of a MEMBERSHIP entry. All integers are big-endian and unsigned.
+    """Serialize `membership` as a log entry payload, using unsigned 32-bit big-endian integers.
 
-    It starts with the highest id (4 bytes) and four lists, each a count (4) and ids (4 each): voters,
-    outgoing, learners, staged (pairs of a learner and the voter that it replaces, or 0). Next come the
-    addresses: a count (4), and for each an id (4), a length (4) and the bytes. Drain permits follow if there
-    are any: a count (4), and for each an id (4) and a token (4).
+    The highest member id comes first, followed by these lists, each prefixed with its item count:
+
+    * the ids of the voters, of the old voters during joint consensus, and of the learners (three lists)
+    * pending promotions: learner id, id of the voter that it replaces or 0
+    * addresses: member id, length, bytes
+    * permissions to shut down (omitted if empty): member id, permit id
     """
     parts = [_ID.pack(membership.newest_id)]
     for ids in (membership.voters, membership.outgoing, membership.learners):

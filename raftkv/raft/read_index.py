@@ -1,8 +1,8 @@
-"""Linearizable reads: contact rounds, ReadIndex (thesis §6.4) and the leader's lease (§6.4.1).
+"""Linearizable reads with ReadIndex (thesis §6.4) or the leader's lease (§6.4.1).
 
-A leader numbers its contact rounds. Every AppendEntries and Heartbeat carries the current round, and replies
-echo it. All messages of a round are sent after the round started, so an acknowledgement proves that its
-sender still followed this leader at some time after that.
+A leader confirms its leadership in numbered rounds of heartbeats. Every AppendEntries and Heartbeat carries
+the current round, and replies echo it. All messages of a round are sent after the round started, so an
+acknowledgement proves that its sender still followed this leader at some time after that.
 
 * ReadIndex: once a quorum has acknowledged a round, a read that was requested before the round started sees
   all writes that were acknowledged to any client before the request.
@@ -53,10 +53,10 @@ def begin_round(state: RaftState) -> None:
 
 
 def on_round_ack(state: RaftState, progress: Progress, msg: AppendEntriesReply | HeartbeatReply) -> None:
-    """Record a follower's acknowledgement of the heartbeat rounds up to `msg.round`.
+    """Leader: record that a follower has acknowledged the heartbeats up to sequence number `msg.round`.
 
-    If that completes a quorum, extend the lease and release pending reads. Raises ProtocolError if the round
-    has not started yet.
+    Once a quorum has done so, extend the leader lease and answer pending ReadIndex requests. Raises
+    ProtocolError if no heartbeat with that number was sent.
     """
     if msg.round <= progress.acked_round:
         return

@@ -7,8 +7,8 @@ the new membership alone. Rules beyond the paper:
 * A change starts only when the previous one is complete and this leader has committed an entry of its term.
   The thesis's single-server changes need the latter: otherwise two leaders could each commit with majorities
   that don't overlap. Joint changes are safe without it.
-* A change is rejected unless a quorum of the new voters is reachable. Nodes with a drain permit do not count.
-* A staged learner becomes a voter automatically once it has nearly caught up.
+* A change is rejected unless a quorum of the new voters is reachable. Draining nodes do not count.
+* A learner that is staged for promotion becomes a voter automatically once it has nearly caught up.
 * A leader that isn't among the new voters transfers its leadership once the joint membership is committed.
   The next leader appends the final membership, so only a remaining member completes a change.
 * A removed member receives entries until it has been notified of its removal, or a timeout expires.
@@ -68,7 +68,10 @@ def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
 
 
 def on_appended(state: RaftState, first_index: int, added: list[MembershipAt]) -> None:
-    """Follower: replace the memberships from log index `first_index` on with the newly appended `added`."""
+    """Follower: update the membership after the log was extended or overwritten from `first_index` on.
+
+    `added` lists the membership changes among the new entries.
+    """
     known = state.memberships
     if known[-1].index < first_index and not added:
         return
@@ -160,8 +163,8 @@ def on_committed(state: RaftState) -> None:
 def on_leader_tick(state: RaftState) -> None:
     """Leader: advance pending membership changes.
 
-    Stop replicating to removed followers, promote a staged learner that has caught up, and transfer
-    leadership if this node is no longer a voter.
+    Stop replicating to removed followers, promote a caught-up learner that is awaiting promotion, and
+    transfer leadership if this node is no longer a voter.
     """
     leader = state.leading()
     progresses = leader.progresses

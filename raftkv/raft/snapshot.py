@@ -1,8 +1,8 @@
 """Decides when a follower needs a snapshot, and when a received one replaces its log (Raft §7).
 
 The contents and transport of snapshots are opaque to the core. In a Ready, the leader lists the followers
-that need a snapshot. The driver sends them the state of any node and, once it is durable on the follower,
-passes it to the follower's core.
+that need a snapshot. The caller transfers the snapshot, which need not come from the leader, and calls
+`RaftCore.restore` on the follower once it is durable there.
 
 A snapshot holds only applied, and so committed, entries. It is therefore valid in any term, from any node. In
 the worst case the follower already has the entries, or follows a stale leader that does not have them, which

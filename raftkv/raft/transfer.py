@@ -35,7 +35,7 @@ def transfer_leadership(state: RaftState, to: int) -> None:
 
 
 def request_leadership(state: RaftState) -> None:
-    """Ask the leader to transfer leadership to this node. Raises NotLeader(NOBODY) if none is known."""
+    """Ask the leader to transfer leadership to this node. Raises NotLeader if no leader is known."""
     if state.leader_id == NOBODY:
         raise NotLeader(NOBODY)
     if state.role is not LEADER and state.accepts_transfer:

@@ -92,8 +92,8 @@ class Commands(ABC, Generic[S]):
     async def _submit(self, words: list[bytes]) -> bytes:
         """Send a command to the leader, and return its encoded result or error.
 
-        `words` are the command name and its encoded arguments. A `once` call adds the idempotency key, the
-        retention period in ms, and a fingerprint of the call.
+        `words` are the command name and its encoded arguments. An at-most-once call adds its idempotency key,
+        the key's retention period in ms, and a fingerprint of the call that detects key reuse.
         """
 
     @abstractmethod

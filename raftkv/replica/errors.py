@@ -66,7 +66,7 @@ TRY_ANOTHER_REPLICA: Final = (b"-", b"~")
 
 
 def error_reply(error: ReplicaError) -> bytes:
-    """Encode an exception as a reply. Raises if a Refusal contains values that cannot be encoded."""
+    """Serialize `error` as a reply. Encoding errors propagate if its attributes cannot be serialized."""
     if isinstance(error, Refusal):
         kind = type(error)
         reply = msgspec.msgpack.encode((kind.__module__, kind.__qualname__, error.args, vars(error)))

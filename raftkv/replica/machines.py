@@ -1,8 +1,8 @@
 """Adapts the user's `State` or `StateMachine` to the state machine interface that a Raft group calls.
 
 `RowMachine` is for a `State`. As in the Redis server, the leader runs each command once and logs the changed
-rows. Commands can therefore use clocks and random numbers, and new code never has to replay old calls.
-A submitted command consists of these words:
+rows. Commands can therefore use clocks and random numbers, and new code never has to replay old calls. A
+submitted command is a list of byte strings, the last three of which are optional:
 
     name | arguments [| idempotency key | retention in ms | call fingerprint]
 
@@ -78,7 +78,7 @@ class LibraryMachine(GroupCallbacks):
         self.reload()
 
     def reload(self) -> None:
-        """Load the applied position from the store, at startup or after installing a snapshot."""
+        """Load the position of the last applied log entry, at startup or after installing a snapshot."""
         self.applied = self._store.applied
         self.digest_to_compare: PendingDigest | None = None
 
@@ -103,7 +103,7 @@ class LibraryMachine(GroupCallbacks):
         self._advance(entry_id, self.applied.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, _payload: bytes) -> None:
-        """Raise Stopped for a log entry that upgrades the cluster version, which requires a newer raftkv."""
+        """Raise Stopped, because the entry upgrades the data format to an unsupported version."""
         raise Stopped(f"entry {entry_id.index} requires a newer version of raftkv")
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -165,9 +165,10 @@ class RowMachine(LibraryMachine):
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Run the commands in `run` until the log entry is full, and append their replies to `answer`.
+        """Run a batch of commands (`run`), adding their changes to the log entry being built.
 
-        Raises RowStoreFailure if the state cannot be read from disk.
+        Each reply is appended to `answer`. Stops early if the entry is full. Raises RowStoreFailure if the
+        state cannot be read from disk.
         """
         view = RowView(self._uncommitted)
         time_ms = self._time_ms
@@ -209,7 +210,7 @@ class RowMachine(LibraryMachine):
         self._uncommitted.note_stored(changes)
 
     def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
-        """Finish building the log entry. Return (changed rows, bytes of memory used by rows and replies)."""
+        """Finish building the log entry. Return (its changes, total size of the changes and replies)."""
         size_bytes = self._overlay.pending.size_bytes
         return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
 
@@ -226,9 +227,9 @@ class RowMachine(LibraryMachine):
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
-        """Apply a log entry that tells all replicas to hash a key range, to verify that their data matches.
+        """Apply a consistency check entry, which makes every replica hash the same key range for comparison.
 
-        Stores `payload`, which records how far the check has progressed, and opens a scan of the range.
+        `payload` describes the range. This only opens a scan of it; the hash is computed later.
         """
         self.apply_empty(entry_id)
         rows = self._overlay.unstored
@@ -236,7 +237,7 @@ class RowMachine(LibraryMachine):
         self.digest_to_compare = pending_digest(payload, lambda first: rows.scan(max(first, b"\x01"), None))
 
     def replies_in(self, answer: Answer) -> list[Any]:
-        """Return the replies in `answer` unchanged, because the leader has already computed them."""
+        """Return the client replies for an applied batch of commands, as `execute` recorded them."""
         return answer.replies
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
@@ -246,7 +247,7 @@ class RowMachine(LibraryMachine):
         super()._advance(entry_id, time_ms, membership)
 
     def store(self) -> int:
-        """Write the applied changes to the store. Return the number of range deletions, which is always 0."""
+        """Write the applied changes to disk. Return the number of RocksDB range deletions, always 0 here."""
         self._stored.note_stored(self._overlay.write(self.applied).puts)
         return 0
 
@@ -255,8 +256,8 @@ class RowMachine(LibraryMachine):
     def read(self, function: Callable[[Any], _Result], now_ms: int) -> tuple[_Result, bool]:
         """Call `function` with the stored state. Return (its result, whether it accessed `State.now`).
 
-        `State.now` is the later of `now_ms` and the timestamp of the last applied log entry. TTLs are checked
-        against only that timestamp so that all replicas agree on what has expired.
+        `State.now` is the later of `now_ms` and the timestamp of the last applied log entry. TTL checks
+        ignore `now_ms` so that all replicas agree on what has expired.
         """
         time_ms = self._store.applied.log_time_ms
         context = CallContext(
@@ -274,8 +275,8 @@ class RowMachine(LibraryMachine):
     ) -> tuple[bytes, Changes]:
         """Run the command `name` with the encoded arguments `data`. Return its reply and changed rows.
 
-        `once` is empty, or holds the idempotency key, retention in ms and call fingerprint. Unless `may_add`
-        is set, a command that grows the state fails with NotDone.
+        For an at-most-once call, `once` is (idempotency key, retention in ms, call fingerprint), and a retry
+        returns the saved reply. If `may_add` is False, a command that grows the state fails with NotDone.
         """
         context = CallContext(view, time_ms, time_ms)
         state = open_state(self._kind, context)
@@ -384,8 +385,9 @@ class ByteMachine(LibraryMachine):
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, available_bytes: int) -> None:  # noqa: ARG002
         """Start building a log entry. A command larger than `available_bytes` will fail with NotDone.
 
-        `may_add`, whether the state may grow, is ignored because `Writes.submit` already enforces it.
+        The other arguments are part of the state machine interface, but are unused here.
         """
+        # `Writes.submit` already enforces `may_add`.
         self._available_bytes = available_bytes
         self._commands = []
         self._size_bytes = 0
@@ -396,10 +398,10 @@ class ByteMachine(LibraryMachine):
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Add the commands in `run` to the log entry being built. They run only once the entry is committed.
+        """Add a batch of commands (`run`) to the log entry being built, to be applied after it commits.
 
-        For each command, `answer` gets its index within the entry as a placeholder for the reply, or an error
-        reply if there is not enough disk space.
+        Each command's position in the entry is appended to `answer`, so that `replies_in` can look up its
+        result later. If there is no disk space for a command, an error reply is appended instead.
         """
         for (command,) in run.commands:
             if len(command) > self._available_bytes:
@@ -431,9 +433,9 @@ class ByteMachine(LibraryMachine):
         self._results = [RESULT + (self._machine.apply(each, payload.time_ms) or b"") for each in commands]
 
     def replies_in(self, answer: Answer) -> list[Any]:
-        """Return the replies in `answer`, with each placeholder replaced by its command's result.
+        """Return the client replies for a batch of commands whose log entry was just applied.
 
-        A placeholder is the index of a command within the log entry that was just applied.
+        For each command, `answer` holds either an error reply or the command's position in that entry.
         """
         return [self._results[reply] if isinstance(reply, int) else reply for reply in answer.replies]
 

@@ -331,9 +331,10 @@ class ClusterMember(ABC):
             raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
-        """Check that the replica can accept a call, and resume Raft ticks if they were paused while idle.
+        """Check that the replica can accept a call, and wake its Raft timers if it was idle.
 
-        Raises Stopped if the replica is not running in this process, and RuntimeError on another event loop.
+        Raises Stopped if it is not running in this process. Raises RuntimeError if the caller is not on the
+        replica's event loop.
         """
         self._check_running()
         if asyncio.get_running_loop() is not self._loop:
@@ -430,16 +431,16 @@ class ClusterMember(ABC):
     client_id = 0
 
     def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
-        """Complete pending writes with `replies`, in order, starting at the sequence number `first_seq`."""
+        """Deliver `replies` to the callers of the pending writes with sequence numbers `first_seq` and up."""
         for seq, reply in enumerate(replies, first_seq):
             _resolve(self._writes.pop(seq), reply)
 
     def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail the pending `commands`, numbered from `first_seq`, with NotDone. They will never run."""
+        """Fail dropped `commands` with NotDone. `first_seq` is the sequence number of the first one."""
         self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail the pending `commands`, numbered from `first_seq`, with OutcomeUnknown after a timeout."""
+        """Fail timed-out `commands` with OutcomeUnknown. `first_seq` is the sequence number of the first."""
         unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
         self.resolve(first_seq, [error_reply(unknown)] * len(commands))
 
@@ -633,9 +634,10 @@ class ClusterMember(ABC):
         return await self._change(b"transfer", b"%d" % to)
 
     async def reset_clock(self) -> float:
-        """Set cluster time back to match a majority of the system clocks. Return the adjustment in seconds.
+        """Rewind the cluster's clock to match a majority of the system clocks. Return the change in seconds.
 
-        Call this once after correcting clocks that were ahead. Entries that already expired are not restored.
+        The clock behind `State.now` and TTLs never moves back on its own, so call this once after correcting
+        system clocks that were ahead. Table entries that already expired are not restored.
         """
         return await self._change(b"reset-clock") / 1000
 
@@ -660,7 +662,7 @@ class ClusterMember(ABC):
     async def _serve(self, words: list[bytes], _wait_for_capacity: WaitForCapacity) -> bytes:
         """Handle an RPC whose operation name and arguments are `words`, and return the encoded reply.
 
-        Raises ProtocolError if the request is not a known admin operation, and a ReplicaError if it fails.
+        Raises ProtocolError for anything but an admin operation. A failed operation raises a ReplicaError.
         """
         if words[:1] != [CHANGE]:
             raise ProtocolError("unknown request")

@@ -49,7 +49,8 @@ class _Watched:
     def due_ns(self, applied_index: int) -> int:
         """Return the monotonic time at which the watched function must be reevaluated.
 
-        This is NEVER_NS if it last ran at `applied_index` and does not read the current time.
+        Return NEVER_NS if its result cannot have changed, because it has already seen the state at log index
+        `applied_index` and does not depend on the current time.
         """
         if self.index != applied_index:
             return self.called_ns + _POLL_NS
@@ -318,7 +319,7 @@ class ByteReplica(ClusterMember):
         """Apply a command on all replicas, and return its result once the command is durable on a quorum.
 
         A result of None is returned as `b""`. Raises NotDone, OutcomeUnknown and ValueError in the same cases
-        as `apply` on a `Replica`, and TypeError if the command is not bytes.
+        as `apply` on a `Replica`. Raises TypeError if the command is not bytes.
         """
         if not isinstance(command, bytes):
             raise TypeError(f"command must be bytes, not {type(command).__name__}")

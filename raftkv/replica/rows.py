@@ -1,14 +1,15 @@
-"""Defines how a replicated `State` is laid out in storage rows, and provides read access to those rows.
+"""Defines how a replicated `State` is laid out in key-value rows, and provides read access to those rows.
 
-    plain field   20 | name | 00                     ->  value
-    table         20 | name | "[]" | 00              ->  number of entries 8
-    entry         20 | name | "[]" | 00 | 01 | key   ->  expires_ms 8 | value
-    expiry        21 | expires_ms 8 | row key of the entry   ->  00
+    row type      row key                                       row value
+    plain field   0x20 | field name | 0x00                      value
+    Table size    0x20 | field name | "[]" | 0x00               number of entries (u64)
+    Table entry   0x20 | field name | "[]" | 0x00 | 0x01 | key  expires_ms (u64) | value
+    TTL index     0x21 | expires_ms (u64) | entry's row key     0x00
 
-Values are MessagePack, so no row is empty. `expires_ms` is 0 if the entry does not expire.
+`|` is concatenation. Values are MessagePack, so no row is empty. `expires_ms` is 0 if there is no TTL.
 
-Invariants: an entry with a TTL has exactly one expiry row. A table's entry count includes expired entries
-that have not been deleted yet.
+Invariants: an entry with a TTL has exactly one TTL index row. A Table's size includes expired entries that
+have not been deleted yet.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ Changes = dict[bytes, bytes]
 def field_row(label: str) -> bytes:
     """Return the key of the row that holds a State field's value or, for a Table, its entry count.
 
-    `label` is the field name, followed by TABLE_MARK for a Table.
+    `label` is the field name, with the suffix "[]" if the field is a Table.
     """
     return b"%b%b\0" % (FIELDS_FIRST, label.encode())
 
@@ -62,14 +63,14 @@ class StoredRows:
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Move the start of the next scan for expired entries back to cover the newly written `row_keys`."""
+        """Record newly written `row_keys`, so that the next scan for expired Table entries includes them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
                 self._ahead_ms = _AHEAD_MS_MIN
 
     def expired(self, time_ms: int) -> Iterator[bytes]:
-        """Yield the expiry index keys of the Table entries that have expired by `time_ms`, oldest first."""
+        """Yield the TTL index's row key for each Table entry that has expired by `time_ms`, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
             horizon = expiry_row(time_ms + self._ahead_ms, b"")
@@ -88,9 +89,9 @@ class StoredRows:
 
 
 class RowView:
-    """Reads storage rows for a State method. With `stored=None`, it behaves like an empty database.
+    """Read-only storage access for a State method. Acts as an empty database if created without storage.
 
-    A disk error is both raised and saved in `failure`, because the user's code might catch it.
+    A disk error is raised and also saved in `self.failure`, in case the user's code swallows the exception.
     """
 
     def __init__(self, stored: StoredRows | None) -> None:
@@ -112,14 +113,15 @@ class RowView:
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
         """Yield the sorted union of the stored keys and the keys of `more`, within [first, end).
 
-        `more` has the rows that the running command has accessed. The caller must skip deleted rows.
+        `more` lets the caller include rows that are not stored yet. Rows with a pending deletion are
+        included.
         """
         unstored = sorted(key for key in more if first <= key < end)
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
     def expired_count(self, table_row: bytes, time_ms: int) -> int:
-        """Count the undeleted entries that expired by `time_ms` in the table with key prefix `table_row`."""
+        """Count the entries of the Table at key `table_row` that expired by `time_ms` but still exist."""
         expired = () if self._stored is None else self._guarded(self._stored.expired(time_ms))
         return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in expired)
 

@@ -1,10 +1,8 @@
-"""Carries calls from other processes to a replica, on a connection opened by `engine.transport.rpc`.
+"""The RPC protocol with which other processes call a replica.
 
-    message   length u32 | MessagePack [number, [word, ...]]
-
-Words are byte strings, and a request's first word names its operation. The response has the same number, and
-the reply as its only word. Responses may arrive out of order. The replica also sends heartbeats so that
-clients can detect a hang.
+A message is a 4-byte length followed by the MessagePack array [request number, list of byte strings]. In a
+request, the list holds the operation name and arguments. In a response, it holds only the reply. Responses
+may arrive out of order. The replica also sends heartbeats so that clients can detect a hang.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class ReplicaConfig(EngineConfig):
 
     @property
     def announced(self) -> Member:
-        """This replica as advertised to others: a `Member` with one address for clients and peers, no ID."""
+        """This replica's advertised address, as a `Member` record whose ID is not assigned yet."""
         return Member(NOBODY, *self.address, *self.address)
 
 

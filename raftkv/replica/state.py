@@ -101,7 +101,7 @@ def _is_constant(annotation: object) -> bool:
 
 
 class _Field:
-    """A descriptor that loads a State field on first access in a call, and caches it on the instance."""
+    """A descriptor that lazily loads a State field from storage, and caches it for one command or read."""
 
     def __init__(self, name: str, default: object) -> None:
         self.name = name
@@ -162,7 +162,7 @@ class State:
 
     @property
     def now(self) -> datetime:
-        """Cluster time in UTC. It is constant during a command, and only `reset_clock` can move it back."""
+        """The cluster's current time in UTC. It is fixed during a command; only `reset_clock` rewinds it."""
         self._call_context.has_used_now = True
         return _EPOCH + timedelta(milliseconds=self._call_context.now_ms())
 
@@ -184,7 +184,7 @@ class State:
 
 
 def open_state(kind: type[S], context: CallContext) -> S:
-    """Return an instance of `kind` that loads its fields through `context`, valid for a single call."""
+    """Create an instance of the State class `kind` for one command or read, backed by `context`'s storage."""
     state = object.__new__(kind)
     vars(state)["_call_context"] = context
     return state

@@ -65,7 +65,7 @@ class Codec:
 
 @dataclass(slots=True)
 class CallContext:
-    """The context of one State method call: its storage reader, its clocks, and whether it may write."""
+    """The context of one State method call: storage access, the current time, and whether it may write."""
 
     view: RowView
     #: The clocks for `State.now` and for expiration.
@@ -80,13 +80,14 @@ class CallContext:
     _is_preserving: bool = False
 
     def preserve_unknown_members(self) -> None:
-        """Make `encode` preserve stored attributes that the value's current class does not declare."""
+        """From now on, preserve attributes of stored values that only another version of their class has."""
         self._is_preserving = True
 
     def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
-        """Decode `data`, which is the value stored at `row_key`, or the method's arguments if that is None.
+        """Deserialize `data`: the value stored at `row_key`, or a call's arguments if `row_key` is None.
 
-        After `preserve_unknown_members`, undeclared attributes are kept so that `encode` can restore them.
+        If `preserve_unknown_members` was called, attributes written by another version of the application are
+        set aside so that `encode` can write them back.
         """
         value = codec.decode(data)
         if codec.has_members and self._is_preserving:
@@ -111,7 +112,10 @@ class CallContext:
         return data
 
     def check(self, *, changes: bool) -> None:
-        """Raise RuntimeError if the State method has returned, or if `changes` is True during a read."""
+        """Raise RuntimeError if the state is used after its command or read ended, or is modified by a read.
+
+        `changes` is True if the caller is about to modify the state.
+        """
         if self.is_over:
             raise RuntimeError("cannot use the state after the call has ended; return values, not the Table")
         if changes and self.is_read:
@@ -120,7 +124,7 @@ class CallContext:
 
 @dataclass(slots=True)
 class _LoadedEntry:
-    """A decoded Table entry that the current call has accessed."""
+    """A Table entry that is cached in decoded form for the duration of one command or read."""
 
     #: The stored row before the call. Empty if there was none.
     row: bytes
@@ -132,9 +136,9 @@ class Table(MutableMapping[K, V]):
     """An on-disk dictionary in a `State`. Entries are loaded on demand, so it can be larger than memory.
 
     `str`, `bytes` and `int` keys are iterated in ascending order. Other key types, such as tuples and enums,
-    are allowed, but cannot contain a set, a dict, a Decimal or a member with a default. A command keeps every
-    entry that it accesses in memory, so limit it to a few thousand entries. Using a Table after the command
-    or read has returned raises RuntimeError.
+    are allowed, but cannot contain a set, a dict, a Decimal or a field with a default value. A command keeps
+    every entry that it accesses in memory, so limit it to a few thousand entries. Using a Table after the
+    command or read has returned raises RuntimeError.
     """
 
     __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
@@ -259,7 +263,7 @@ class Table(MutableMapping[K, V]):
 
 
 def add_changes(table: Table[Any, Any], changes: Changes) -> None:
-    """Add the rows that a command changed in `table` to `changes`. Raises if a value has the wrong type."""
+    """Add the rows that a command modified in `table` to `changes`, validating each value's type."""
     count_delta = 0
     for row_key, entry in table._loaded.items():
         row = b""

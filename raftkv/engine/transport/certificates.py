@@ -72,7 +72,7 @@ def read_password(path: str) -> str:
 
 
 class NodeContext(ssl.SSLContext):
-    """A TLS context that exposes its own certificate."""
+    """An SSLContext whose `certificate` attribute holds the certificate that it presents as a server."""
 
     #: In DER format, as the peer receives it. Only set in server contexts.
     certificate = b""
@@ -220,7 +220,8 @@ def _test_handshake(
 ) -> None:
     """Validate the certificate at `path` with an in-memory TLS handshake, and set `server.certificate`.
 
-    Raises ConfigError on failure. `usages` (the required key usages) and `ca_path` are only for its message.
+    Raises ConfigError if the handshake fails. The error message may cite `usages`, the extended key usages
+    that the certificate needs, or `ca_path`, the CA file.
     """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()

@@ -4,15 +4,15 @@ A peer's id is owned by the process that this node last reached by dialing it. A
 per process) means either a restart or a duplicate. Open connections do not show which, because a power loss
 leaves them half-open, and neither does inactivity, because followers send each other nothing. This node
 therefore pings the owner, and rejects the new process until the owner's connections close or a ping times
-out. If the owner is stalled, its watchdog process responds to the pings.
+out. If the owner is stalled, a helper process (its watchdog) responds for it.
 
 A peer that has just restarted, or is partitioned from the owner, would accept the duplicate, and the two
 could form a second quorum (split brain). A rejected process therefore also isolates itself from all peers. It
 sends only probes until every peer that rejected it reports that the id is unused.
 
-Such a peer may never return. Being unreachable proves nothing, because it may be in a partition with the
-owner. Its rejection therefore expires only if a peer that has a leader finds the id unused, since that peer's
-side of the partition has a quorum without the owner.
+A rejecting peer that becomes unreachable may be gone for good, or just partitioned together with the owner.
+Its rejection therefore expires only if another peer both has a leader and reports the id as unused, which
+shows that there is a quorum without the owner.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ class DuplicateDetector:
 
     @property
     def isolation(self) -> PeerRefusal | None:
-        """The refusal to send to all peers while this process is considered a duplicate of a running member.
+        """The error with which to refuse all peer connections, or None in normal operation.
 
-        None in normal operation.
+        It is set while peers report that another running process already has this node's id.
         """
         return PeerRefusal(ISOLATED) if self.rejected_by else None
 
     def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
-        """Return the reason to refuse the remote `process` on `host`, or None if it may connect.
+        """Check a remote `process` for a duplicate node id. Return a refusal, or None if it may connect.
 
-        It is refused while an earlier process with the same node id may still be running, which is checked
-        with a ping. All peers are refused while the local process is itself considered a duplicate.
+        It is refused while an earlier process with the same id may still be running. If the local process has
+        itself been rejected as a duplicate, all peers are refused. `host` is only used for logging.
         """
         node_id = process.node_id
         if self.rejected_by:
@@ -94,7 +94,10 @@ class DuplicateDetector:
         return PeerRefusal(reason, RefusalCode.DUPLICATE)
 
     def on_reached(self, process: Endpoint) -> None:
-        """Record a successfully dialed process as the owner of its node id, unless an owner is known."""
+        """Record that this node has connected to the peer `process`.
+
+        If no process is registered for its node id yet, register this one and disconnect any duplicates.
+        """
         now_s = asyncio.get_running_loop().time()
         self._probation_end_s = min(self._probation_end_s, now_s + _PROBATION_SECONDS)
         if process.node_id not in self._owners:
@@ -102,9 +105,9 @@ class DuplicateDetector:
             self._keep_only(process.node_id, process.run_id)
 
     def on_pong(self, node_id: int) -> None:
-        """Handle a ping response from the process that currently owns `node_id`.
+        """Handle a ping response, which proves that the original process of peer `node_id` is still alive.
 
-        Since that process is alive, the newer process that claimed the same id is recorded as a duplicate.
+        If a second process has tried to connect with the same id, mark it as a duplicate.
         """
         if node_id in self._pings:
             run_id, timer = self._pings.pop(node_id)
@@ -112,10 +115,10 @@ class DuplicateDetector:
             self._duplicates.append(run_id)
 
     def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
-        """Handle a connection refusal from the peer `node_id`.
+        """Use a connection refusal from peer `node_id` to determine whether this process is a duplicate.
 
-        If the peer reports that another process already has this node's id, a newly started process isolates
-        itself from all peers. A later report that the id is unused withdraws that peer's rejection.
+        If the peer reports that this node's id is already in use, a newly started process stops communicating
+        with the cluster. It resumes once peers report that the id is free.
         """
         now_s = asyncio.get_running_loop().time()
         if refusal.code is RefusalCode.VACANT_WITH_LEADER:

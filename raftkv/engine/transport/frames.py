@@ -1,11 +1,12 @@
 """Encodes frames for peer connections, and splits received bytes into frames. No I/O.
 
-Each direction of a connection starts with a preamble, followed by frames. All numbers are big-endian. The
-preamble never changes between releases. The handshake negotiates the protocol version for all that follows.
+Each direction of a connection starts with a preamble, followed by frames. All numbers are big-endian, and the
+diagrams show byte offsets. The preamble never changes between releases. The handshake negotiates the protocol
+version for all that follows.
 
     preamble     0              6             8
                  +--------------+-------------+
-                 | "raftkv"     | 5 u16       |
+                 | "raftkv"     | version u16 |
                  +--------------+-------------+
 
     frame        0            4         5           9
@@ -83,10 +84,7 @@ def encode_frame(kind: int, body: bytes) -> bytes:
 
 
 class FrameReader:
-    """Converts one direction of a connection's byte stream to frames.
-
-    Bytes are copied if a frame spans several reads, and again if a body spans several chunks.
-    """
+    """Incrementally parses the bytes received on a peer connection into frames."""
 
     def __init__(self, *, frame_bytes_max: int) -> None:
         #: Maximum size of a reassembled body. The owner increases it once the peer is authenticated.
@@ -150,10 +148,11 @@ class FrameReader:
             self._held += view[pos:]
 
     def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
-        """Parse at most one frame. Return the frame (None if incomplete) and the unread bytes.
+        """Parse at most one frame. Return (the frame or None if it is incomplete, the rest of `data`).
 
-        Used for the handshake, which may be followed by unframed data. Raises ProtocolError if invalid.
+        Raises ProtocolError if the data is malformed.
         """
+        # The handshake needs this method because unframed data may follow it.
         end = 0
         while end < len(data):
             first = end

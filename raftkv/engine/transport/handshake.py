@@ -268,9 +268,9 @@ def printable_reason(reason: str) -> str:
 
 
 def common_version(theirs: tuple[int, int]) -> int:
-    """Return the highest protocol version in both VERSIONS and the peer's (lowest, highest).
+    """Return the highest protocol version that both this node and a peer support.
 
-    Raises ProtocolError if the two ranges do not overlap.
+    `theirs` is the peer's (lowest, highest) version. Raises ProtocolError if there is no common version.
     """
     version = min(VERSIONS[1], theirs[1])
     if version < max(VERSIONS[0], theirs[0]):
@@ -378,10 +378,10 @@ def _proof(secret: bytes, digest: bytes) -> bytes:
 
 
 def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> PeerRefusal | None:
-    """Return the reason for the listener `own` to refuse a HELLO, or None to accept it.
+    """Return the reason to refuse a peer's handshake `hello`, or None to accept it.
 
-    `check_peer` is called last: its result, for example that the node was removed, only makes sense for a
-    dialer of this cluster that has reached the right node.
+    `own` is this node's identity. If the cluster id and node ids are as expected, `check_peer` makes the
+    final decision, for example by refusing a removed member.
     """
     sender = hello.sender
     if sender.run_id == own.run_id:

@@ -51,7 +51,7 @@ class TransportLimits:
     log_interval_ms: int = 5000
 
     def unacked_ms_on(self, channel: Channel) -> int:
-        """Return how long data sent on a channel may stay unacknowledged, in milliseconds."""
+        """Return how many milliseconds sent data may go without a TCP ACK before its connection times out."""
         return self.unacked_ms_max + (0 if channel in (URGENT, BUSY) else self.busy_ms_max)
 
     def frame_bytes_from(self, channel: Channel) -> int:

@@ -126,8 +126,8 @@ class OutgoingConnection(asyncio.Protocol):
     async def _connect(self, address: Address) -> None:
         """Connect, using TLS if it is enabled on this node.
 
-        With `tls_cluster` set to "allow", a listener that responds in plaintext is redialed without TLS. To
-        prevent downgrade attacks, the handshake reports the fallback, and a listener with TLS refuses it.
+        If `tls_cluster` is "allow" and the peer responds in plaintext, reconnect without TLS. The peer is
+        notified of this fallback so that it can detect a downgrade attack.
         """
         tls = self._keyring.tls
         if tls is not None:
@@ -191,7 +191,8 @@ class OutgoingConnection(asyncio.Protocol):
     def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         """Close the connection immediately, discarding the send queue. Idempotent.
 
-        The `ended` future resolves to `reason`. A pending handshake fails with `Refused(reason, refusal)`.
+        Tasks that await `self.ended` receive `reason`. A handshake in progress raises Refused, which carries
+        `reason` and the `refusal` that the peer sent, if any.
         """
         transport = self._transport
         self._transport = None
@@ -331,7 +332,7 @@ class Link:
         return False
 
     def on_dropped(self, message: bytes) -> None:
-        """Count a message that was not queued. Log the reason, unless there is no connection."""
+        """Count `message` as dropped. If the link is connected, also log why it could not be queued."""
         self.dropped += 1
         if self.connection is not None:
             text = f"dropping messages because the send queue is full ({self.queued_bytes} bytes)"
@@ -368,7 +369,7 @@ class Link:
             self.connection.end(reason)
 
     def on_secrets(self) -> None:
-        """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
+        """After a credentials reload, reconnect if the connection's secret or TLS mode is no longer valid."""
         connection = self.connection
         if connection is not None and (not connection.is_authenticated or connection.is_tls_stale):
             self._wake.set()

@@ -9,8 +9,7 @@ A CALL request from an RPC client (a "caller") is an exception: after the respon
 and is handed to an application protocol.
 
 Invariant: there is one connection per peer and channel. A new one replaces the old one, because a peer only
-dials again after giving up its old connection. All come from the same process or its watchdog; see
-`duplicates`.
+dials again after giving up its old connection. `duplicates` rejects a second process that uses a peer's id.
 """
 
 from __future__ import annotations
@@ -146,7 +145,7 @@ class Listener:
         return sum(not connection.is_tls for connection in self._identified.values())
 
     def incomplete_bytes(self, node_id: int, channel: Channel) -> int:
-        """Return the bytes received so far of a peer's incomplete frame, or 0 if there is none."""
+        """Return how many bytes of a partially received frame from this peer and channel are buffered."""
         connection = self._identified.get((node_id, channel))
         return 0 if connection is None else connection.incomplete_bytes
 
@@ -156,10 +155,7 @@ class Listener:
         return connection.hello.address if connection and connection.hello else None
 
     def _maybe_ping(self, node_id: int) -> bool:
-        """Send a ping on each incoming connection from a peer. Return True if the peer is connected.
-
-        A connection from the peer's separate watchdog process is pinged too, but does not count as connected.
-        """
+        """Ping each incoming connection from a peer. Return True if its main process is connected."""
         channels = [channel for channel in Channel if (node_id, channel) in self._identified]
         for channel in channels:
             self._identified[node_id, channel].ping()
@@ -259,7 +255,7 @@ class Listener:
     def _tls_refusal(
         self, connection: IncomingConnection, request: Hello | PeerRequest
     ) -> PeerRefusal | None:
-        """Return a refusal if the connection's use of TLS violates `tls_cluster`, otherwise None."""
+        """Return a refusal if the `tls_cluster` setting forbids this TLS or plaintext connection."""
         tls = self.context.keyring.tls
         if tls is None:
             return PeerRefusal("tls_cluster is off") if connection.is_tls else None

@@ -10,7 +10,7 @@ _KEYS_MAX: Final = 256
 
 
 class RateLimitedLog:
-    """Writes up to `lines_max` log lines per key and interval. Tracks at most `_KEYS_MAX` keys."""
+    """A logger that writes at most `lines_max` lines per interval for each message category (key)."""
 
     def __init__(
         self, log: logging.Logger, *, interval_ms: int, clock_ns: Callable[[], int], lines_max: int = 1

@@ -4,9 +4,9 @@ A lookup cannot be canceled and may take half a minute, so each runs on its own 
 pools of asyncio and libuv are unsuitable: a few hung lookups exhaust them, and the process waits for them on
 exit. Callers resolve a name first, and only then start the connect timeout.
 
-When a host moves, such as a replaced pod, DNS caches keep its old address for a while. Its connections reveal
-the move: they used to come from the address that the name still resolves to, and now come from another one.
-Behind a proxy they never came from the resolved address, so the proxy is not mistaken for the host.
+When a host's IP address changes, as with a replaced pod, DNS caches stay stale for a while. The resolver then
+takes the new address from the host's incoming connections. To avoid mistaking a proxy for the host, it
+overrides DNS only if the host previously connected from the address that DNS returns.
 """
 
 from __future__ import annotations
@@ -158,9 +158,9 @@ class Resolver:
         name.suggested = tuple(dict.fromkeys((ip, *name.suggested)))[:_HISTORY_MAX]
 
     def recent_moves(self) -> tuple[HostMove, ...]:
-        """Return (host name, its IP addresses from new to old) for each host whose address changed recently.
+        """Return the hosts whose IP address changed recently, ordered from the oldest change to the latest.
 
-        The host that moved last comes last.
+        Each item is (host name, its IP addresses with the current one first).
         """
         since_s = time.monotonic() - _CACHED_SECONDS
         moved = sorted((name.moved_s, host) for host, name in self._names.items() if name.moved_s > since_s)

@@ -34,7 +34,7 @@ class MessageSplitter:
     """Splits a byte stream into length-prefixed messages, as encoded by `with_length`."""
 
     def __init__(self, bytes_max: int) -> None:
-        """`bytes_max` limits the size of each message, including its length prefix."""
+        """Create a splitter that accepts messages of up to `bytes_max` bytes, including the length prefix."""
         self._bytes_max = bytes_max
         self._buffer = bytearray()
 
@@ -74,9 +74,8 @@ async def call(
 ) -> None:
     """Open an authenticated RPC connection to a node, and return after `protocol.connection_made`.
 
-    The node must accept one of the cluster `secrets`. Raises OSError (including TimeoutError) if it is
-    unreachable, Refused if the handshake fails, and ValueError if `tls` is given but `network` does not
-    support it.
+    The node must accept one of the cluster `secrets`. Raises OSError if the connection fails or times out.
+    Raises Refused if the handshake fails. Raises ValueError if `tls` is set on a `network` without TLS.
     """
     limited_log = RateLimitedLog(log, interval_ms=0, clock_ns=lambda: 0)
     context = Context(network or TcpNetwork(), TransportLimits(), limited_log, Random(0))
@@ -85,7 +84,7 @@ async def call(
 
 
 async def call_within(context: Context, address: Address, protocol: asyncio.Protocol) -> None:
-    """Open an RPC connection like `call`, using the network and secrets in a node's `context`."""
+    """Open an RPC connection to `address` for `protocol`, using the network and credentials in `context`."""
     connection = _RpcConnection(protocol, context)
     try:
         await connection.handshake(address)

@@ -21,6 +21,7 @@ _KEEPALIVE_COUNT: Final = 3
 _KEEPALIVE_S_MAX: Final = 32767
 #: An unauthenticated client is disconnected if it has more unread data than this when its next reply is due.
 ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
+#: A PeerTimer is a chain of this many short timers, so that a stall can expire only one of them.
 _TIMER_STEPS_COUNT: Final = 10
 #: Maximum number of bytes that are still read from a socket after a reset.
 _REMAINING_BYTES_MAX: Final = 1 << 20
@@ -78,8 +79,8 @@ def read_remaining(transport: asyncio.BaseTransport) -> bytes:
 def limit_reads(transport: asyncio.BaseTransport, bytes_max: Callable[[], int], buffer: memoryview) -> None:
     """From now on, read at most `bytes_max()` bytes from a socket at a time. Does nothing without a socket.
 
-    The event loops otherwise read 256 KB, before a protocol can pause. `buffer` is scratch space, which all
-    connections of an event loop can share.
+    This keeps the event loop from reading 256 KB before the protocol can apply backpressure. `buffer` is
+    scratch space that all connections on one event loop can share.
     """
     raw = transport.get_extra_info("raw_transport", transport)
     if raw.get_extra_info("socket") is not None and not raw.is_closing():
@@ -160,9 +161,9 @@ def failure_text(error: Exception) -> str:
 
 
 class PeerTimer:
-    """A timeout for a peer's response that does not count stalls of the local event loop.
+    """Calls `callback` after `seconds`, extending the deadline if the local event loop stalls.
 
-    It calls `callback` after `seconds`. Short timers are chained, so a stall can expire only one of them.
+    This keeps a local stall from being mistaken for an unresponsive peer.
     """
 
     def __init__(self, seconds: float, callback: Callable[[], object]) -> None:

@@ -54,7 +54,7 @@ class BufferedStream(asyncio.Transport):
             self._call(self._protocol.data_received, data)
 
     def end(self, error: Exception | None = None) -> None:
-        """Discard the unsent bytes, and notify the protocol that the connection is lost."""
+        """Close the stream now, discarding unsent bytes, and schedule `protocol.connection_lost(error)`."""
         if not self.has_ended:
             self.has_ended = self._is_closing = True
             self._unsent.clear()

@@ -87,7 +87,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         raise ConnectionResetError("closed by the peer")
 
     def serving(self, protocol: asyncio.Protocol) -> TlsLayer:
-        """Set the application's protocol, and return this layer."""
+        """Set the application `protocol` that receives the decrypted data, and return `self`."""
         self._protocol = protocol
         return self
 
@@ -103,11 +103,11 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     def data_received(
         self, data: bytes, records_max: int = _RECORDS_PER_ITERATION, is_reset: bool = False
     ) -> None:
-        """Decrypt the complete records, and pass their plaintext to the application in one call.
+        """Decrypt the TLS records received from the socket, and pass the plaintext to the application.
 
-        After `records_max` non-empty records, reading pauses until the next loop iteration. A forged record,
-        a renegotiation or too many empty records abort the connection. `is_reset` marks data read after a TCP
-        reset, which is processed even though the socket is closing.
+        At most `records_max` non-empty records are decrypted per event loop iteration. A forged record, a
+        renegotiation or too many empty records abort the connection. Data is ignored once the socket is
+        closing, unless `is_reset` indicates that it was left in the kernel's buffer after a TCP reset.
         """
         if self._has_input_ended or (self._raw.is_closing() and not is_reset):
             return
@@ -178,7 +178,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Deliver any input that arrived before a reset, then notify and release the application protocol."""
+        """Report the disconnect to the application protocol, after any data that preceded a TCP reset."""
         try:
             if isinstance(exc, OSError):
                 self.data_received(read_remaining(self._raw), _RECORDS_AFTER_RESET, is_reset=True)

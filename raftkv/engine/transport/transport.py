@@ -1,9 +1,9 @@
 """Sends messages to the other nodes of a cluster and receives theirs.
 
 For each peer there are four outgoing connections: for heartbeats, entries, snapshots and pub/sub. The peer
-opens four more for its messages, and a server's watchdog process opens a fifth. The owner of a `Transport`
-decides which nodes are peers and may connect, and can change that at any time. Sending never blocks: messages
-that can't be sent are dropped and counted.
+opens four more for its messages, and a server's watchdog (a helper process that sends keepalives) opens a
+fifth. The owner of a `Transport` decides which nodes are peers and may connect, and can change that at any
+time. Sending never blocks: messages that can't be sent are dropped and counted.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
 
 @dataclass(slots=True)
 class PeerLinkStatus:
-    """The combined status of the two links that carry Raft messages to one peer."""
+    """Connection state and counters for one peer, combined over its heartbeat and log replication links."""
 
     #: Why the peer is disconnected. Empty while it is connected.
     last_error: str
@@ -74,7 +74,7 @@ class PeerLinkStatus:
 
 @dataclass(frozen=True, slots=True)
 class BusyTarget:
-    """A peer's connection details, for the watchdog process that sends keepalives while this node stalls."""
+    """The details needed to connect to a peer and send it keepalives while this node is stalled."""
 
     hello: Hello
     address: Address
@@ -85,10 +85,10 @@ class BusyTarget:
 
 
 class Peer:
-    """The links to one peer, one per channel. The object is replaced when the peer's address changes."""
+    """The outgoing connections to one peer: one each for heartbeats, log entries, snapshots and pub/sub."""
 
     def __init__(self, address: Address, links: list[Link]) -> None:
-        """Group the `links` to the peer at `address`, in this order: urgent, bulk, snapshot, pub/sub."""
+        """Store the peer's four `links`, given in this order: heartbeats, log entries, snapshots, pub/sub."""
         self.address = address
         self.links = links
         # `snapshot` is kept open like the others, not opened on demand: an idle connection costs nothing, and
@@ -97,7 +97,7 @@ class Peer:
         self.urgent.on_timed_out = self._redial
 
     def _redial(self) -> None:
-        """Reconnect the bulk, snapshot and pub/sub links, because the heartbeat link has timed out.
+        """Reconnect all other links to the peer after the link that carries heartbeats has timed out.
 
         Otherwise TCP's retransmission backoff would keep them stalled after the network recovers.
         """
@@ -132,11 +132,10 @@ class Transport:
         zone: str = "",
         network: Network | None = None,
     ) -> None:
-        """Create a transport for the initial `peers`, which must not include this node.
+        """Create a transport that will listen on `bind` and connect to `peers`, the other nodes by id.
 
-        `cluster_version` is the latest cluster version that this node can apply, and `client_ports` are its
-        optional client ports. Both are announced to peers, along with its `memory` limit in bytes and its
-        `zone`. The default `network` is TCP.
+        The handshake advertises this node's `cluster_version` (the latest data format that it supports),
+        `client_ports`, `memory` limit in bytes, and `zone`. The default `network` is TCP.
         """
         self.node_id = node_id
         #: The port to listen on. If it is 0, `listen` sets the real one.
@@ -179,15 +178,15 @@ class Transport:
         self.node_id = node_id
 
     def accept_callers(self, make_protocol: MakeProtocol) -> None:
-        """Accept RPC clients (`rpc.call`), handing each connection to a new protocol. Works before `start`.
+        """Accept RPC clients on the peer port, calling `make_protocol` to create a protocol per connection.
 
-        The protocol's `data_received` may raise ProtocolError, which closes the connection. There is no
-        `eof_received`: a connection ends when either side closes it.
+        This may be called before `start`. A protocol can close its connection by raising ProtocolError from
+        `data_received`. Half-close (`eof_received`) is not supported.
         """
         self._listener.make_caller_protocol = make_protocol
 
     async def call(self, address: Address, protocol: asyncio.Protocol) -> None:
-        """Open an RPC connection with this node's secrets. The other node may belong to another cluster."""
+        """Connect `protocol` to the node at `address` for RPCs, authenticating with this node's secrets."""
         await call_within(self._context, address, protocol)
 
     def start(
@@ -196,7 +195,7 @@ class Transport:
         """Connect to the peers and accept their connections. Call this once, after `listen`.
 
         Only nodes with the same `cluster_id` are accepted. `announced` is the address that this node
-        advertises to its peers. `origin` lists the members' ids and addresses as of this node's admission.
+        advertises to its peers. `origin` lists the members' ids and addresses at the time this node joined.
         """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
@@ -247,10 +246,11 @@ class Transport:
         self._listener.close_unauthorized()
 
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
-        """Set the secrets that peers may authenticate with. NO_SECRET accepts peers without a secret.
+        """Set the accepted cluster secrets and the TLS configuration for peer connections.
 
-        Connections that used another secret, or do not match `tls`, are closed and reopened. New certificates
-        apply only to new connections. Raises ValueError if the network does not support TLS.
+        Include NO_SECRET to accept peers that have no secret. Connections whose secret or TLS mode is no
+        longer valid are reopened, but new certificates apply only to new connections. Raises ValueError if
+        `tls` is set on a network without TLS.
         """
         self._context.set_secrets(secrets, tls)
         self._listener.close_unauthorized()
@@ -325,10 +325,7 @@ class Transport:
         return True
 
     def peer_endpoints(self) -> dict[int, Endpoint]:
-        """Return each peer's handshake details, such as its cluster version and release, by node id.
-
-        Only includes peers to which the heartbeat connection is up.
-        """
+        """Return the identity and capabilities that each connected peer sent in its handshake, by node id."""
         return {
             node_id: peer.urgent.listener
             for node_id, peer in self._linked.items()
@@ -349,7 +346,7 @@ class Transport:
         )
 
     def incomplete_bytes(self, node_id: int) -> int:
-        """Return the bytes received of an incomplete message on a peer's log replication connection, or 0."""
+        """Return how many bytes have arrived of the log replication message that a peer is sending, or 0."""
         return self._listener.incomplete_bytes(node_id, Channel.BULK)
 
     def is_connected(self, node_id: int) -> bool:
