@@ -178,7 +178,7 @@ class Node:
         self._run_engine()
 
     async def prepare_to_stop(self) -> None:
-        """Wait up to 2 s for a leadership transfer, then up to 1 s for pending writes."""
+        """Before shutdown, transfer leadership (up to 2 s), then wait for pending writes (up to 1 s)."""
         await self.transfer_to_successor()
         await _until(lambda: not self.engine.group.has_pending, _DRAIN_SECONDS)
 
@@ -342,9 +342,9 @@ class Node:
     async def _rejoin(self, on_waiting: Callable[[str], None]) -> None:
         """Rejoin the cluster: get a new node id, set the unusable data files aside, and open empty ones.
 
-        Return without rejoining if the old files become readable, or if rejoining is not possible now and the
-        caller should retry. Raises DataDirRefused if the node must not rejoin, and StorageFailure on a disk
-        error. `on_waiting` is called with the reason why the node has not been admitted yet.
+        Return early if the old files become readable, or if rejoining is not possible yet. `on_waiting`
+        receives status messages. Raises DataDirRefused if the node's log has diverged from the cluster's or
+        the daily rejoin limit is reached, or StorageFailure on a disk error.
         """
         path = self._handle.path
         try:
@@ -407,7 +407,7 @@ class Node:
     def _clear_verified_markers(self) -> None:
         """Remove the marker files that record a recent recovery from a read error.
 
-        While they exist, another read error counts as a recurring fault, which delays file verification.
+        The next read error is then treated as a new fault instead of a recurring one.
         """
         with disk_failures(f"removing the marker {VERIFIED_FILE}"):
             for path in (self._data_dir.path, self._data_dir.state_path):

@@ -319,7 +319,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The admin request cannot start yet, for `reason`. Each poll of its operation tries again."""
+    """The interim status of an admin request that cannot start yet and is being retried."""
 
     reason: str
 

@@ -70,7 +70,7 @@ class ThreadUsage:
 
     @classmethod
     def of(cls, task: Path) -> ThreadUsage:
-        """Read a thread's /proc directory. Unsupported counters are 0. Raises OSError if it has exited."""
+        """Read a thread's counters (0 if unsupported) from its /proc directory. OSError if that is gone."""
         stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
         run_ns = (int(stat[11]) + int(stat[12])) * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
         with contextlib.suppress(OSError):

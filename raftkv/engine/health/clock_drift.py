@@ -1,8 +1,8 @@
 """Detects a faulty CLOCK_BOOTTIME, on which leases and votes depend, by comparing it with other clocks.
 
 The references are CLOCK_MONOTONIC_RAW, which is never slewed, and the kernel's own tick count (`times`).
-Libraries that fake clocks don't change the latter: libfaketime 0.9.10 fakes BOOTTIME, MONOTONIC and RAW
-alike, all or none of them. When the machine sleeps, the references stop, so the sleep looks like a jump.
+Only the tick count detects libfaketime, whose version 0.9.10 fakes BOOTTIME, MONOTONIC and RAW together.
+Both references stop while the machine is suspended, so a suspend looks like a clock jump.
 
 A clock and its references can be off by the same factor, as in a virtual machine on a faulty host, and this
 goes undetected. `clock_drift_percent` is the drift that leases tolerate between two nodes, so each node stops

@@ -1,4 +1,4 @@
-"""Detects wall-clock skew between members, and a cluster time that is ahead of the majority's clocks.
+"""Detects wall-clock skew between members, and log timestamps that are ahead of the majority's clocks.
 
 Only the leader has the necessary readings; see `LogClock`. A delayed reply looks like a slow clock, so only
 replies whose round-trip time is below the warning threshold are used. Clocks are not all corrected
@@ -38,7 +38,7 @@ class ClockSkewDetector:
         self.lead_ms = 0
 
     def on_tick(self) -> None:
-        """On the leader, sample each member's clock skew and how far cluster time is ahead, every 200 ms."""
+        """On the leader, compare the members' wall clocks with each other and with the log's timestamps."""
         group = self._group
         elapsed_ns = group.clock.now_ns() - self._sampled_ns
         if elapsed_ns < _SAMPLE_NS:

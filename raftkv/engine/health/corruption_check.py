@@ -9,16 +9,17 @@
 The same entries produce the same rows, so a mismatch means that a node applied an entry differently, or has
 disk or memory corruption. Progress and results are replicated, so a new leader can resume the comparison.
 
-An outvoted node becomes a *suspect* and is quarantined immediately: it gives up leadership and serves no
-data, but still votes, applies entries and computes digests. Quarantine is easy to undo, but a resync is not:
+A node whose digest differs from the majority's becomes a *suspect* and is quarantined immediately: it gives
+up leadership and serves no data, but still votes, applies entries and computes digests. Quarantine is easy to
+undo, but a resync (replacing the node's data with the leader's snapshot) is not:
 
 1. Node A is corrupt in one range, and the leader B in another.
 2. B and C outvote A, which gets a snapshot of B.
 3. A and B outvote C, which had the only good copy.
 
-To prevent step 2, the pass starts over, and the suspect resyncs only if it differs again while one majority
-agrees on every range. To prevent step 3, which can follow any snapshot, a node that installed a snapshot (a
-*copy*) does not count toward a majority until a pass has verified it.
+To prevent step 2, the check restarts at the first key, and the suspect resyncs only if it differs again while
+one majority agrees on every range. To prevent step 3, which can follow any snapshot, a node that installed a
+snapshot (a *copy*) does not count toward a majority until all of its ranges have been verified.
 """
 
 from __future__ import annotations
@@ -72,11 +73,9 @@ class Digest(Struct, frozen=True, array_like=True):
 
 
 def _without_majority(state: Comparison, results: Mapping[int, object]) -> Comparison:
-    """Return `state` updated for a key range in which the digests do not show whose data is correct.
+    """Record in a copy of `state` which nodes may be corrupt, when no hash of a key range has a majority.
 
-    `results` maps node ids to digests. If only nodes already suspected of corruption differ, nothing changes.
-    Otherwise, nodes that appear to have installed a suspect's snapshot become suspects too. If no node did,
-    all nodes in `results` are marked as disputed.
+    `results` maps node ids to their hashes. Differences on nodes that are already suspected are ignored.
     """
     others = results.keys() - state.suspects
     if len({results[each] for each in others}) <= 1:
@@ -129,12 +128,12 @@ class CorruptionCheck:
         self._update_quarantine()
 
     def on_request(self, _request: bytes) -> bytes:
-        """Return this node's encoded hash of the key range being compared, or `Digest(0)` if not ready."""
+        """Return this node's hash of the key range under comparison, as a `Digest` (index 0 if not ready)."""
         return msgpack.encode(self._answers.get(self._node_id, Digest(0)))
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic time to hash more rows. NOW_NS (every tick) while a data mismatch is rechecked."""
+        """The monotonic time by which `on_tick` must run: 0 for every tick, NEVER_NS if nothing is due."""
         if self.comparison.is_urgent:
             return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
@@ -183,7 +182,7 @@ class CorruptionCheck:
         return Comparison(self._cluster_id)
 
     def _is_suspect(self, state: Comparison) -> bool:
-        """True if this node's digest differed from the majority's, and it has not resynced since."""
+        """True if this node's data differed from the majority's, and no snapshot has replaced it since."""
         node_id = self._node_id
         return node_id in state.suspects and state.snapshot_indexes[node_id] == self._snapshot_index
 
@@ -277,7 +276,10 @@ class CorruptionCheck:
         return replace(state, first=b"", ranges_count=0, matching=members, mismatched=frozenset())
 
     def _note_snapshots(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
-        """Return `state` minus the results of removed nodes and of nodes with a new snapshot in `found`."""
+        """Return a copy of `state` without the comparison results that have become stale.
+
+        A node's results are stale if it left the cluster, or if its reply in `found` reports a new snapshot.
+        """
         members = self._group.core.membership.member_ids
         before = {each: state.snapshot_indexes.get(each, 0) for each in members}
         indexes = before | {each: answer.snapshot_index for each, answer in found.items()}
@@ -295,8 +297,8 @@ class CorruptionCheck:
     def _is_conclusive(self, state: Comparison, agreeing: frozenset[int]) -> bool:
         """True if the nodes in `agreeing`, whose digests match, suffice to establish the correct data.
 
-        They must include all voters, or form a quorum without the nodes whose data came from a snapshot and
-        has not been verified since.
+        They must include all voters or form a quorum. A node that installed a snapshot does not count toward
+        that quorum until its data has been verified.
         """
         core = self._group.core
         return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing

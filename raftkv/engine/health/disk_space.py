@@ -1,9 +1,9 @@
 """Decides which writes this node accepts, given the free disk space of all nodes (`storage.space`).
 
 A failed disk write stops a node, and disks that hold the same log fill up together, so client writes are
-rejected with a definite error well before that. While space is LOW, only commands that may add data are
-rejected, and `group.compaction` reclaims the space of deleted data. While it is FULL, all writes are
-rejected. Expired data may still be deleted, because reads cannot report it as missing until then.
+rejected with a definite error well before that. There are two levels of *disk pressure*. At LOW, only
+commands that may add data are rejected, and `group.compaction` reclaims the space of deleted data. At FULL,
+all writes are rejected except deletions of expired keys, which reads cannot report as missing until deleted.
 
 * Followers report their disk pressure to the leader. The group is LOW (or FULL) if the leader is, or if the
   unaffected voters are not a quorum. The leader reports the result to the followers.
@@ -83,7 +83,7 @@ class DiskSpaceMonitor:
         self._full_checks_counts: dict[int, int] = {}
 
     def maybe_admit(self, entries: list[Entry]) -> bool:
-        """Charge entries from the leader against the free disk space. Return False if they do not fit."""
+        """Return True if the leader's `entries` fit on disk, and deduct them from the free space estimate."""
         space = self.space
         # Entries without commands are small, and a new leader serves no reads until its no-op is committed.
         commands = [entry for entry in entries if entry.kind is COMMAND]
@@ -111,7 +111,10 @@ class DiskSpaceMonitor:
         return entry.index > core.commit_index and not core.has_entry(EntryId(entry.term, entry.index))
 
     def on_tick(self, report: GroupHealth) -> None:
-        """Sample free space if due, and restrict writes based on the result and the leader's `report`."""
+        """Periodically measure free disk space, and decide which client writes to reject.
+
+        `report` comes from the leader, and says whether the cluster as a whole is low on space.
+        """
         space = self.space
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
@@ -148,9 +151,9 @@ class DiskSpaceMonitor:
         )
 
     def _decide(self, *, is_regular: bool) -> None:
-        """Compute the group's disk pressure and maximum write size, and apply them to the write queue.
+        """Update which client writes are accepted, and their maximum size, from the nodes' free disk space.
 
-        `is_regular` is True once a second. The leader then also offers snapshots to followers that are FULL.
+        `is_regular` is True once a second. The leader then also offers snapshots to out-of-space followers.
         """
         group = self._group
         writes = self._group.writes
@@ -186,10 +189,10 @@ class DiskSpaceMonitor:
         writes.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
 
     def _leader_pressure(self, peers: list[PeerStatus], now_ns: int) -> DiskPressure:
-        """Return the leader's own disk pressure, for deciding which writes to reject.
+        """Return how low the leader's own disk is on space, for deciding which writes to reject.
 
-        A recent increase is ignored if a healthier follower can take over, so that writes are not rejected
-        just before a leadership transfer.
+        A new shortage is briefly ignored if a healthier voter in `peers` can take over, so that writes are
+        not rejected just before a leadership transfer.
         """
         own = self.space.disk_pressure
         if not own or now_ns >= self._changed_ns + CONFIRMATION_NS[PRIORITIES[own]] + _TRANSFER_WAIT_NS:

@@ -3,10 +3,10 @@
 Each fault maps to a `Priority`, and leadership only moves to a follower with a higher one, so nodes with
 different faults never pass it back and forth. A fault that affects all nodes must not cause a transfer:
 
-* Nodes detect its start and end at different times, so the follower must stay healthier for a while.
-* An idle follower may not detect it at all. If the leader's storage stalls, a follower therefore counts as
+* Nodes detect a fault's start and end at different times, so the follower must stay healthier for a while.
+* An idle follower may not detect the fault. If the leader's storage stalls, a follower therefore counts as
   healthier only while it syncs new entries, and the leader appends empty entries if there are no writes. For
-  other faults, followers test themselves when they receive the leader's priority; see `monitor`.
+  other faults, followers check their own health when the leader reports a problem; see `monitor`.
 
 A transfer requires no fsync on the leader, so it works even while the leader's disk hangs.
 """
@@ -152,7 +152,10 @@ class Leadership:
         return evidence.better_ns >= needed_ns
 
     def _may_transfer(self, fault: Priority, now_ns: int) -> bool:
-        """True if a successor could be elected, and the transfer retry delay for `fault` has elapsed."""
+        """True if this leader, which has `fault`, may attempt a leadership transfer now.
+
+        A quorum must be able to vote, and the backoff since the previous attempt must have elapsed.
+        """
         core = self._group.core
         # Each vote needs an fsync. While this node's disk is stalled, a peer's current fsync may hang too.
         is_stalled = self._disk.is_stalled
@@ -169,7 +172,7 @@ class Leadership:
         return self._attempted_ns is None or now_ns - self._attempted_ns >= pause_ns
 
     def _check_commits(self, now_ns: int) -> None:
-        """Step down as the leader if commits are stalled and the other voters could commit without it.
+        """Step down as the leader if commits are stalled and the other voters could commit on their own.
 
         A regular leadership transfer would not work, because it waits for replication to the target.
         """

@@ -1,4 +1,4 @@
-"""Runs a node's fault detectors, and reports the results to its peers and to `leadership`.
+"""Runs a node's fault detectors and shares the results with peers, so that a healthy node is the leader.
 
 If the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
@@ -135,7 +135,7 @@ class HealthMonitor:
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic time by which `on_tick` must run. NOW_NS (every tick) during an fsync or a fault."""
+        """The monotonic time by which `on_tick` must run, or 0 if it must run on every timer tick."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
         return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns

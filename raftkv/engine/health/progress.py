@@ -60,8 +60,7 @@ class SlowDiskDetector:
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Update this node's typical fsync latency, and set `is_slow` if it stays far above the majority's.
 
-        Followers take the majority's latency from the leader's `report`. A slowdown is timed only up to the
-        latest fsync, so idle time after that does not extend it.
+        On a follower, the majority's latency comes from `report`, which the leader sends in heartbeats.
         """
         disk = self._disk
         self.sync_ms = disk.typical_sync_ms
@@ -104,10 +103,10 @@ class SlowDiskDetector:
 class StarvationDetector:
     """Detects an event loop that mostly waits for a CPU, for disk reads, or for other application threads.
 
-    No election would replace such a leader, because its watchdog process keeps sending keepalives.
+    A leader in this state triggers no election, because its watchdog process keeps sending keepalives.
 
-    A leader is starved if, most of the time, its timer ticks are late and it gets under 10% of a CPU. The
-    test for followers, which have less work, is stricter: two late ticks in 5 s with under 25% of a CPU.
+    A leader is starved if, most of the time, its timers fire late and it gets under 10% of a CPU. A follower
+    has less work, so it is starved if its timers fire late twice in 5 s while it gets under 25% of a CPU.
 
     Some waits, such as disk reads by commands, affect only a leader, so a former leader still counts as
     starved for a while. Otherwise leadership would rotate every 30 seconds.
@@ -126,7 +125,7 @@ class StarvationDetector:
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Measure the event loop's CPU share since the last tick, and update `is_starved`.
 
-        If the leader's `report` says that it is starved, a follower spins briefly to test its own CPU share.
+        If `report` shows a CPU-starved leader, a follower busy-loops briefly to see if it would do better.
         """
         group = self._group
         used_ns = group.clock.cpu_ns()
@@ -182,7 +181,10 @@ class CommitStallDetector:
         return self.waited_ns >= self.limit_ns
 
     def on_tick(self, now_ns: int, *, is_leader: bool) -> None:
-        """Record whether this node is storing entries. On the leader, also time and log commit stalls."""
+        """On the leader, measure how long commits have made no progress, and log a warning if they stall.
+
+        On any node, also set `is_storing` to whether log entries are being received or fsynced.
+        """
         core = self._core
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
@@ -209,8 +211,8 @@ class CommitStallDetector:
     def could_others_commit(self) -> bool:
         """True if a leader change might resolve the commit stall.
 
-        The responsive followers with usable disks must be a quorum without this node, and one of them must be
-        missing the next entry to commit, although it is neither storing entries nor waiting for a snapshot.
+        The responsive followers with usable disks must form a quorum on their own. One of them must also be
+        behind for no known reason, such as a running fsync or a snapshot transfer.
 
         Otherwise a new leader would stall too, and could not even serve reads (Raft §8).
         """

@@ -1,7 +1,7 @@
 """Verifies all state files in the background, to find corruption while other nodes still have intact copies.
 
 Commands never read cold data, and caches hide corruption of hot data, so a thread verifies one file at a
-time, with long pauses. If a snapshot or backup of the state was rejected, it verifies them without pauses.
+time, with long pauses. The pauses are skipped once the recipient of a snapshot or backup reports corruption.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NEXT_PASS_NS: Final = 300_000_000_000
 
 
 class Scrubber:
-    """Schedules background checksum verification of the state files. The store records any corruption."""
+    """Periodically verifies the checksums of the state database's files on a background thread."""
 
     def __init__(self, disks: Disks, clock: Clock, loop: Loop) -> None:
         self._disks = disks

@@ -83,7 +83,7 @@ class DiskStallDetector:
         return self._begun_count != self._ended_count
 
     def monitored(self, sync: Callable[[], None]) -> Callable[[], None]:
-        """Wrap `sync` so that this detector times each call. The wrapper applies `debug_sync_delay_ms`."""
+        """Wrap `sync` to time each call, and to simulate a slow disk if `debug_sync_delay_ms` is set."""
 
         def monitored() -> None:
             self.begin()

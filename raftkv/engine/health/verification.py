@@ -7,7 +7,7 @@ Verification runs concurrently with recovery from peers, because all nodes may h
 * With an unreadable log or metadata file, it does not vote. `Node` keeps trying to open the files, and after
   GRACE_NS also asks to rejoin with a new id.
 
-If reads fail again soon after verification (a *relapse*), it is delayed in favor of recovery from peers.
+If reads fail again soon afterward (a *relapse*), verification is delayed in favor of recovery from peers.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class StateVerifier:
         self._tables: list[Path] | None = None
 
     def start(self) -> None:
-        """Start verifying the state files in the background. If they are intact, restart to use them again.
+        """Start verifying the state files in the background. If they are intact, the node restarts with them.
 
         Verification stops if a snapshot replaces the state first.
         """
@@ -76,8 +76,8 @@ class StateVerifier:
     def _continue(self, failure: StorageFailure | None = None) -> None:
         """Verify the next state file, or schedule a retry if the previous attempt ended in `failure`.
 
-        Raises RestartNeeded once all files have passed. A sole voter cannot resync, so it retries only read
-        errors: it raises DataDirRefused for corruption, and re-raises any other `failure`.
+        Raises RestartNeeded once all files have passed. If this node is the only voter, only read errors are
+        retried: corruption raises DataDirRefused, and any other `failure` is re-raised.
         """
         group = self._group
         if not self._disks.kv_store.corruption:

@@ -3,9 +3,9 @@
 On every tick, the loop writes its term, its leader and the time of its next tick to shared memory. The
 watchdog sleeps until then. If the tick is overdue, it gets the state of the loop's thread from the kernel:
 
-* **Working.** The watchdog sends `Busy`, so the node keeps its role (`raft.liveness`). It kills a loop that
-  has used `busy_ms_max` of CPU time without a tick. A wall-clock limit would kill legitimate work on a loaded
-  machine.
+* **Working.** The watchdog sends `Busy` keepalives to peers, so the node keeps its Raft role
+  (`raft.liveness`). It kills a loop that has used `busy_ms_max` of CPU time without a tick. A wall-clock
+  limit would kill legitimate work on a loaded machine.
 * **Blocked**, for example on an unresponsive disk. The other nodes elect a new leader. After `loop_stall_ms`
   the watchdog kills the process, so that its clients can connect to another node.
 * **Stopped** by SIGSTOP or a debugger. The watchdog does nothing.
@@ -199,7 +199,7 @@ class Stall:
         self.is_busy = False
 
     def add(self, usage: ThreadUsage, interval_ns: int) -> None:
-        """Add a sample of the thread's activity, taken `interval_ns` after the previous sample."""
+        """Count the last `interval_ns` as working or blocked time, based on the loop thread's `usage`."""
         self.is_busy = not usage.is_stopped and usage.has_worked_since(self._last)
         self._last = usage
         if usage.is_stopped:
@@ -210,7 +210,7 @@ class Stall:
             self._waiting_ns += interval_ns
 
     def exceeded_setting(self, config: EngineConfig) -> str:
-        """Return the name of the time limit that the loop has exceeded, or an empty string."""
+        """Return the limit that this event loop stall exceeds: "busy_ms_max", "loop_stall_ms" or ""."""
         if not config.loop_stall_ms:
             return ""
         cpu_ns = self._last.run_ns - self._first.run_ns
@@ -243,10 +243,10 @@ def _pop_setup(received: bytearray) -> WatchdogSetup | None:
 
 
 async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> None:
-    """Send keepalives to peers while the parent's event loop runs a long task. Kill the parent if it hangs.
+    """Monitor the node process `parent_id`: send keepalives while it runs a long task, kill it if it hangs.
 
-    `memory` holds the parent's next tick deadline, and `setups` delivers configuration updates. Return once
-    the parent has closed that socket, exited or been killed.
+    The node writes its event loop's next deadline to `memory`, and configuration updates to `setups`. Return
+    once the node has closed that socket, exited or been killed.
     """
     interval_ns = min(config.heartbeat_interval_ms * 1_000_000 // 2, _INTERVAL_NS_MAX)
     sender = BusySender()

@@ -1,8 +1,8 @@
 """Tracks member addresses from three sources: the Raft log, peer handshakes and the configuration.
 
-The log stores each member's addresses and its data directory nonce, which makes join requests idempotent.
-These are the addresses that clients receive. The addresses of the initial members come from the configuration
-until the first leader writes them to the log.
+The log stores the addresses that are advertised to clients, along with each member's *nonce*: the random id
+of its data directory, which makes join requests idempotent. The addresses of the initial members come from
+the configuration until the first leader writes them to the log.
 
 Invariant: two members of one membership never have the same address, except that a node may have the address
 of the voter that it is replacing.
@@ -39,9 +39,9 @@ _decoder = msgspec.msgpack.Decoder(_StoredAddress)
 
 
 def encode_address(member: Member, nonce: bytes, replaced_ms: int = 0) -> bytes:
-    """Encode a member's addresses and data directory nonce for a membership entry.
+    """Encode a member's addresses and `nonce`, its data directory's random id, for the Raft log.
 
-    `replaced_ms` is the Unix time at which it automatically replaced a lost member, or 0 if it did not.
+    `replaced_ms` is the Unix time at which this member automatically replaced a lost one, or 0 if it did not.
     """
     return msgspec.msgpack.encode(
         _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce, replaced_ms)
@@ -55,7 +55,7 @@ def decode_address(node_id: int, address: bytes) -> Member | None:
 
 
 def nonce_in(address: bytes) -> bytes:
-    """Return the data directory nonce in an encoded member address, or b"" if it is unknown."""
+    """Return the random data directory id stored in an encoded member address, or b"" if there is none."""
     stored = _decode(address)
     return b"" if stored is None else stored.nonce
 
@@ -70,7 +70,7 @@ def replaced_ms_in(address: bytes) -> int:
 
 
 def id_of(nonce: bytes, membership: Membership) -> int:
-    """Return the id of the member whose data directory has this nonce, or NOBODY."""
+    """Return the id of the member whose data directory has the random id `nonce`, or NOBODY."""
     return next((node_id for node_id, address in membership.addresses if nonce_in(address) == nonce), NOBODY)
 
 
@@ -92,10 +92,10 @@ def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
 
 
 def addresses_after_move(membership: Membership, moved_member: Member, nonce: bytes) -> dict[int, bytes]:
-    """Return {node id: encoded address} updates that record a member's new address and directory `nonce`.
+    """Return the {node id: encoded address} updates to `membership` after a member's address has changed.
 
-    If another member holds the new address, it is assigned the vacated one. This is correct if the two nodes
-    swapped ports. Otherwise that member reports its real address when it restarts.
+    `nonce` is the id of the moved member's data directory. If another member is recorded at the new address,
+    the two are assumed to have swapped. If they have not, that member corrects its address when it restarts.
     """
     old = decode_address(moved_member.node_id, membership.address_of(moved_member.node_id)) or moved_member
     before = addresses_of(old)
@@ -209,7 +209,8 @@ class AddressBook:
 def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
     """Return the reason to refuse connections from a removed node, or None if the node may connect.
 
-    An id above all known ids is accepted, because the entry that added it may not have arrived here yet.
+    Members of the `committed` or the `newest` (possibly uncommitted) membership may connect. So may a node
+    with an id above all known ids, because the entry that added it may not have arrived here yet.
     """
     if node_id == NOBODY:
         return PeerRefusal(f"node {node_id} is not a member")

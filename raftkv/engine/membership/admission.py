@@ -11,10 +11,10 @@ member, and retries until its addition as a learner is committed:
 
 The nonce identifies the joining node's data directory, which makes the request idempotent.
 
-If a member has the joining node's address, it has lost its data directory, and the joining node replaces it
-under a new id. The leader first verifies that the member is down and that the joining node responds at that
-address, so a process with a copied configuration cannot evict a member. A replacement loses no writes because
-it is an ordinary membership change, which needs a quorum of the old voters without the joining node.
+A member with the joining node's address is presumed to have lost its data directory, and is replaced under a
+new id. The leader first verifies that the member is down and that the joining node responds at that address,
+so a process with a copied configuration cannot evict a member. A replacement loses no writes because it is an
+ordinary membership change, which needs a quorum of the old voters without the joining node.
 
 When an operator adds a node (`changes.add_member`), the leader invites it and records its nonce and role:
 
@@ -239,7 +239,7 @@ class Admission:
         return msgspec.msgpack.encode(answer)
 
     def expect(self, nonce: bytes, invitation: Invitation) -> None:
-        """Record that the node whose data directory has this `nonce` was invited, so that it may join."""
+        """Allow an invited node to join. `nonce` is the random id that its join requests will carry."""
         self._invitations[nonce] = invitation
         if len(self._invitations) > _INVITATIONS_MAX:
             del self._invitations[next(iter(self._invitations))]
@@ -343,11 +343,10 @@ class Admission:
         )
 
     def _probe(self, holder: Member, nonce: bytes) -> str:
-        """Return "" if the joining node may replace `holder`, the member whose address it claims.
+        """Check whether a joining node may replace `holder`, the member whose address it claims.
 
-        That requires `holder` to be down, and a probe of the address to return the joining node's `nonce`.
-        Probes are asynchronous, so call this repeatedly. Until both conditions hold, return the reason to
-        wait, worded as a clause to append to "... is already the address of node N".
+        Return "" once `holder` is down and the process at that address identifies itself with the joining
+        node's `nonce`. Until then, return the reason to wait, as a sentence fragment. Call this repeatedly.
         """
         if self._peers.is_running(holder.node_id):
             self._vacancies.pop(holder.node_id, None)

@@ -65,7 +65,7 @@ def open_identity(data_dir: DataDir, config: EngineConfig, *, nonce: bytes) -> I
     """Load the data directory's identity, or create one from the 16 random bytes of `nonce`.
 
     Until the node belongs to a cluster, the saved member list is updated from `config.members`. Raises
-    StorageFailure, and DataDirRefused if `config.node_id` differs from the id that the directory already has.
+    DataDirRefused if the directory belongs to another node id, or StorageFailure on a disk error.
     """
     identity = data_dir.identity or Identity(NO_ID, (), nonce)
     if identity.agreed and config.other_members and config.node_id not in (NO_ID, identity.node_id):
@@ -117,12 +117,12 @@ async def agree_on_restore(
 ) -> bool:
     """Agree with the other empty nodes on a restore point. Return False if this node must not restore.
 
+    `survey` exchanges the choices with the other nodes. Keep it open during the restore, for slower nodes.
+    `wants_newest` means that the operator specified no restore point. `on_waiting` receives status messages.
+
     `choose(index)` looks up that log index in the backup, or the operator's restore point if `index` is None.
     It returns (log index, id of the restored data), or None if there is nothing to restore. It may be called
-    several times, and its last result is the agreed one. Its exceptions propagate.
-
-    `wants_newest` means that the operator specified no restore point. Keep `survey` open during the restore,
-    so that slower nodes can see the choice. `on_waiting` is called with the reason for each wait.
+    several times; its last result is the agreed restore point.
     """
     while not survey.seen_cluster_id:
         survey.changed.clear()
@@ -142,7 +142,7 @@ async def agree_on_restore(
 
 
 class _EmptyNode:
-    """Runs the bootstrap or join protocol for a node without a cluster, persisting each step first."""
+    """Makes a node that has no cluster yet a member, by bootstrapping a new cluster or joining one."""
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ class _EmptyNode:
     async def _take_step(self, *, may_join: bool) -> None:
         """Take the next step: persist the initial member list, create the cluster, try to join one, or wait.
 
-        `may_join=False` postpones joining, because a node that has yet to reply may be in another cluster.
+        With `may_join=False`, wait instead of joining an existing cluster, so that more nodes can reply.
         """
         survey = self._survey
         survey.changed.clear()

@@ -5,7 +5,8 @@ listed address or has invited the node, the node asks to join it and gets a new 
 `members`, because a lost data directory may have voted under that id. A node that has seen a cluster never
 agrees to a bootstrap, even if that cluster is now unreachable or has only dialed it.
 
-If all listed nodes are empty, each goes through three steps, and persists each step before reporting it:
+Each data directory has a random id, its *nonce*. If all listed nodes are empty, each goes through three
+steps, and persists each step before reporting it:
 
     nonce    ->  agreed to the nonces of all members  ->  bootstrapped (the cluster id)
 
@@ -49,14 +50,14 @@ NONCE_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Decision to wait until other nodes respond or make progress."""
+    """Decision to postpone the bootstrap or restore until other nodes respond or make progress."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Agree:
-    """Decision to persist and announce the initial members' (id, nonce) pairs and the cluster version."""
+    """Decision to agree durably to a new cluster's members, given as (node id, data directory id) pairs."""
 
     agreed: tuple[tuple[int, bytes], ...]
     #: The initial cluster version: the highest that all members support.
@@ -120,7 +121,7 @@ def decode_report(body: bytes) -> Identity:
 
 
 def cluster_id_of(agreed: tuple[tuple[int, bytes], ...]) -> bytes:
-    """Derive the cluster id by hashing the (node id, nonce) pairs of the initial members."""
+    """Derive the cluster id by hashing the (node id, data directory id) pairs of the initial members."""
     digest = hashlib.blake2b(digest_size=CLUSTER_ID_BYTES)
     for node_id, nonce in agreed:
         digest.update(node_id.to_bytes(8, "big") + nonce)

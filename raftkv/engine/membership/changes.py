@@ -46,13 +46,12 @@ _NOT_SERVING = Waiting("the leader is not currently accepting writes")
 def add_member(
     admission: Admission, moves: Moves, own: Member, address: Address, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Invite the node at the peer `address` to join the cluster through `own`, the local member.
+    """Start adding the node at the peer `address` to the cluster. `own` is the local member.
 
-    The returned operation succeeds with the node's id once its membership is committed. Unless `is_learner`
-    is set, the node later becomes a voter, replacing the voter `replaces` (or NOBODY).
+    Return a function to poll, which reports success with the node's id once its membership is committed.
+    Unless `is_learner` is set, the node later becomes a voter, in place of the voter `replaces`, if any.
 
-    The node may be new, removed, a learner, or a member at a new address. `admission` handles its join
-    request, and `moves` approves an address change.
+    The node may be new, previously removed, a learner, or a member at a new address.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
@@ -78,7 +77,10 @@ def add_member(
 
 
 def _stage_learner(group: Group, node_id: int, replaces: int) -> Operation:
-    """Return an operation that schedules a learner's promotion, in place of the voter `replaces`, if any."""
+    """Mark a learner for automatic promotion, and return a function to poll for the outcome.
+
+    `replaces` is the voter to remove when the learner is promoted, or NOBODY.
+    """
 
     def is_reached(target: Membership) -> bool:
         if staged := target.staging_of(node_id):
@@ -89,9 +91,9 @@ def _stage_learner(group: Group, node_id: int, replaces: int) -> Operation:
 
 
 def remove_member(group: Group, node_id: int) -> Operation:
-    """Return an operation that removes a voter or a learner (Raft §6).
+    """Remove a voter or a learner (Raft §6). Return a function to poll for the outcome.
 
-    It succeeds with `node_id` once a membership without the node is committed and is not joint.
+    The removal succeeds with `node_id` once a final (not joint) membership without the node is committed.
     """
     change = RemoveMember(node_id)
     return _Change(
@@ -100,9 +102,9 @@ def remove_member(group: Group, node_id: int) -> Operation:
 
 
 def promote_member(group: Group, node_id: int) -> Operation:
-    """Return an operation that makes a learner a voter (thesis §4.2.1).
+    """Promote a learner to voter (thesis §4.2.1). Return a function to poll for the outcome.
 
-    It succeeds with `node_id` once the change is committed, and fails if the learner has not caught up.
+    The promotion succeeds with `node_id` once it is committed, and fails if the learner has not caught up.
     """
     change = PromoteLearner(node_id)
     return _Change(group, change, node_id, lambda target: node_id in target.voters).poll
@@ -111,7 +113,7 @@ def promote_member(group: Group, node_id: int) -> Operation:
 def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_id: int) -> Operation:
     """Start a leadership transfer to `node_id`, or to the best voter if it is NOBODY.
 
-    The operation succeeds with the id of the new leader. It has no timeout of its own (thesis §3.10).
+    Return a function to poll for the outcome, which holds the new leader's id on success (thesis §3.10).
     """
     if node_id == own_id:
         return lambda: Succeeded(own_id)
@@ -142,10 +144,10 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
 
 
 def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
-    """Return an operation that rewinds cluster time to match a majority of the wall clocks.
+    """Rewind cluster time, the clock that timestamps log entries, to match a majority of the wall clocks.
 
-    The operation succeeds with the number of milliseconds by which cluster time was ahead. Client writes are
-    paused meanwhile, for at most half of `request_timeout_ms`.
+    Return a function to poll for the outcome, which on success holds the milliseconds rewound. Client writes
+    are paused meanwhile, for at most half of `request_timeout_ms`.
     """
     lead_ms = group.log_clock.lead_ms()
     deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2

@@ -4,7 +4,7 @@ Before stopping, a node *drains*: it requests a *drain permit* from the leader, 
 requests. The leader issues a permit only if the available voters without a permit remain a quorum. Permits
 are stored in the replicated membership, so they survive leader changes and are deleted with their member.
 
-Otherwise only the node itself releases its permit: after it restarts and catches up, or if it is not stopped
+Only the node that holds a permit can release it: after it restarts and catches up, or if it is not stopped
 within a minute. The validity of a permit therefore never depends on another node's clock.
 
 Each drain attempt has a random token, and each request names the token that it replaces. Without tokens, a
@@ -223,9 +223,9 @@ class Drain:
         return PermitResponse(self._group.core.committed_membership.drain_permit_of(request.node_id), reason)
 
     def _decide(self, request: PermitRequest) -> str:
-        """On the leader, propose a log entry that issues or releases the requested drain permit.
+        """On the leader, propose a log entry that issues or releases a member's permit to shut down.
 
-        Return the reason if that is not possible now. Return "" if it was proposed, or no entry is needed.
+        Return "" if the entry was proposed or is not needed. Otherwise return why the member must wait.
         """
         group = self._group
         membership = group.core.membership
@@ -257,7 +257,7 @@ class Drain:
         return ""
 
     def _is_pending(self, request: PermitRequest) -> bool:
-        """True if `request` still has to be applied: the member's permit is `old_token`, not `new_token`."""
+        """True if a request to change a member's shutdown permit is neither applied yet nor superseded."""
         token = self._group.core.membership.drain_permit_of(request.node_id)
         return token == request.old_token and token != request.new_token
 

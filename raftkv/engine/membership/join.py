@@ -88,11 +88,13 @@ class Joining:
         was_member: bool = False,
         committed: EntryId | None = None,
     ) -> None:
-        """Prepare the join request, and handle invitations and identity probes arriving on `transport`.
+        """Prepare to join a cluster, and register handlers for the leader's requests on `transport`.
 
-        `nonce` identifies this node's data directory. `on_invited` is called with the inviting member's peer
-        address. A former member sets `was_member`, and passes a `committed` entry from its old log, which the
-        leader must also have. `wait_log` receives the reason for each failed attempt.
+        `nonce` is the random id of this node's data directory. `on_invited` receives the peer address of any
+        member that invites this node. `wait_log` receives the reason for each failed attempt.
+
+        A former member sets `was_member`, and passes a `committed` entry from its old log so that the leader
+        can verify that the cluster has not lost that entry.
         """
         own = config.member
         self._join = Join(

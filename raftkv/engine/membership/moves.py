@@ -1,8 +1,8 @@
 """Keeps the member addresses in the Raft log up to date when nodes move.
 
 A member reports its address once a second while the log has a different one or the leader is unreachable. The
-leader records a new address if it is trusted (`peers`) or an operator has just added it. Every member replies
-with its committed membership, so the sender also discovers changes that it missed, including its own removal.
+leader records a new address only if it is already known (see `peers`) or an operator has just added it. Every
+reply carries the committed membership, so the sender discovers changes that it missed, such as its removal.
 """
 
 from __future__ import annotations
@@ -96,8 +96,8 @@ class Moves:
     def on_second(self) -> None:
         """Keep the member addresses in the Raft log up to date. Called once a second.
 
-        The leader proposes missing addresses, and its own if that has changed. A follower reports its address
-        to all peers if the log has a different one, or if it is not connected to a leader.
+        The leader proposes any addresses missing from the log, and changes to its own address. A follower
+        sends its address to all peers while the logged address is wrong or the leader is unreachable.
         """
         group = self._group
         book = self._address_book
@@ -121,7 +121,7 @@ class Moves:
     def report_to(self, address: Address) -> None:
         """Send this node's address to the member at `address`, unless such a request is already in flight.
 
-        The reply lists the current members' addresses, from which this node then accepts connections.
+        The reply updates the list of peer addresses from which this node accepts connections.
         """
         if address not in self._reporting_to:
             self._reporting_to.add(address)
@@ -175,9 +175,9 @@ class Moves:
         return msgspec.msgpack.encode(MovedReply(core.commit_index, addresses, is_removed, rejection))
 
     def _accept(self, member: Member, nonce: bytes) -> str:
-        """Validate a member's reported address, dial it and, on the leader, record it in the log.
+        """Validate and start using the address that `member` reported. The leader also replicates it.
 
-        `nonce` identifies its data directory. Return the reason if the address is rejected, otherwise "".
+        `nonce` is the id of the member's data directory. Return the reason for a rejection, or "".
         """
         node_id = member.node_id
         address = (member.peer_host, member.peer_port)
@@ -195,7 +195,7 @@ class Moves:
         return self._move(member, nonce) if self._group.is_leader else ""
 
     def _move(self, member: Member, nonce: bytes) -> str:
-        """On the leader, propose a log entry with a member's new address and its data directory `nonce`.
+        """On the leader, propose a log entry with a member's new address and data directory id (`nonce`).
 
         Return an error message if another running member has that address, otherwise "".
         """

@@ -8,8 +8,8 @@ A node that missed membership changes must still accept its new leader. Two rule
 * While it has no leader, it polls the trusted addresses (`moves`). If a member there has a higher commit
   index, the addresses in that member's log are trusted too, until this node has caught up.
 * All known members may be gone, so after a few seconds without a leader, it accepts a member with a higher id
-  than any in its log. That member's `Hello.origin` lists all member addresses as of its admission. Its own
-  must be unchanged, and those of older members must be trusted, since clones could otherwise have added it.
+  than any in its log. The new member's handshake lists all member addresses as of its admission. It must
+  still be at its listed address. The older members' addresses must be trusted, or clones may have added it.
 
 A peer's own log does not prove its address, because a majority of clones can commit anything.
 """
@@ -109,12 +109,12 @@ class Peers:
         self._links.set_peers(self._address_book.peer_addresses(self._group.core.peers))
 
     def on_peer_address(self, node_id: int, address: Address) -> None:
-        """Record the address that an accepted peer announced, and send its messages there from now on."""
+        """Record the address that peer `node_id` announced, and use it to reach that peer from now on."""
         self._address_book.note_peer_address(node_id, address)
         self.on_members()
 
     def on_second(self) -> None:
-        """Count the seconds without a leader, and redial unreachable peers at their other known address."""
+        """Track the time without a leader, and retry unreachable peers at an alternate address, if known."""
         self._leaderless_seconds = 0 if self.has_leader() else self._leaderless_seconds + 1
         for node_id in sorted(self._group.core.peers):
             link = self._links.status(node_id)

@@ -5,13 +5,13 @@ never vote under its old id again. It requests a new id from the leader, as an e
 A removed node does the same. The rules:
 
 * Unless an operator adds it, the node only replaces an unreachable member with the same address. Removals
-  therefore stay in effect, and a node whose old volume returns replaces the id that ran without the volume.
+  therefore stay in effect. If a node's old volume is reattached, it replaces the id used in the meantime.
 * The node changes no data until a leader has committed the admission, which proves that the other voters are
   a quorum with all committed entries. Until then, this directory may be the best copy.
 * It joins only its own cluster, and does not respond to bootstrap requests.
 * It is not replaced if the leader is missing an entry that the node recorded as committed. The node persists
   the divergence and stops, because a later leader cannot check an entry that it has compacted.
-* It uses a new nonce, because for a known nonce the leader would return an id that may already have voted.
+* It uses a new nonce (data directory id). For the old one, the leader would return an id that may have voted.
 * That nonce is saved only on admission. Otherwise a copy of the waiting directory could reuse it later.
   After a crash the node retries with another nonce, and the leader removes the unused learner.
 
@@ -48,8 +48,8 @@ _DAY_MS: Final = 24 * 3600 * 1000
 def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
     """True if a node that can no longer use its id should try to rejoin its cluster under a new one.
 
-    This requires the `auto_rejoin` setting, and a peer address in `config` or in `salvage`, the node's
-    readable metadata. A removed node always qualifies, because an operator can add it again.
+    Always True for a removed node, which an operator can add again. Other nodes need the `auto_rejoin`
+    setting and a peer to contact, listed in `config` or in `salvage`, the metadata still readable on disk.
     """
     if salvage.is_removed:
         return True
@@ -58,11 +58,11 @@ def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
 
 
 def rejoins_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
-    """Enforce the daily limit on rejoins, and return the rejoin history to save, as Unix times in ms.
+    """Check that this node may rejoin its cluster again, and return its last 24 hours of rejoin times.
 
-    The history covers the last 24 hours. It includes this rejoin, at `now_ms`, unless the cause is a removal.
-    Raises DataDirRefused if the node's log has diverged from the cluster's, or if the limit is reached.
-    `corruption` describes the current fault for that error message.
+    The times (Unix ms) come from `salvage`, the metadata read from the data directory `path`. `now_ms` is
+    appended unless the node was removed from the cluster. Raises DataDirRefused if the node's log has
+    diverged or the daily limit is reached. `corruption` describes the current fault for the error message.
     """
     if salvage.diverged:
         raise DataDirRefused(path, salvage.diverged)
@@ -124,18 +124,18 @@ class Rejoining:
         )
 
     async def run(self, rejoins_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
-        """Send join requests until admitted, then save the new identity and the rejoin times `rejoins_ms`.
+        """Send join requests until the leader assigns this node a new id, then save that id on disk.
 
-        After each attempt, `maybe_resume(is_admitted)` can return True to cancel the rejoin and keep the old
-        id. That is safe even after admission: the new id was never used, and the leader removes it.
+        `rejoins_ms`, the Unix times of recent rejoins, is saved too. `maybe_resume(is_admitted)` is called
+        after each attempt, and returns True to cancel the rejoin and keep the old id.
 
-        The old files are moved aside when the data directory is next opened. Raises StorageFailure, and
-        DataDirRefused if the cluster has lost committed entries that this directory has.
+        Raises DataDirRefused if the cluster has lost committed entries, or StorageFailure on a disk error.
         """
         admitted = None
         try:
             while admitted is None:
                 admitted = await self._joining.attempt(self._cluster_id, sorted(self._contacts))
+                # Canceling is safe even after admission: the new id is unused, and the leader removes it.
                 if maybe_resume(admitted is not None):
                     return
         except HistoryDiverged as divergence:

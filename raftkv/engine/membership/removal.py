@@ -18,7 +18,7 @@ _DELAY_NS: Final = 100_000_000
 class RemovalDetector:
     """Restarts this node once its removal from the cluster is committed.
 
-    Node ids are never reused, so any member's log is sufficient proof, however stale it is.
+    Any member can confirm the removal, even one with a stale log, because node ids are never reused.
     """
 
     def __init__(self, group: Group, data_dir: DataDir) -> None:

@@ -1,7 +1,7 @@
 """The library's backup format: writes a snapshot to a single file, and restores the state from it.
 
 The file is an uncompressed ZIP archive of the snapshot's files and of its `Manifest`, named `KIND.manifest`.
-The name includes the replica kind, because each kind would treat another kind's rows as an empty state.
+KIND is "replica" or "byte-replica", the type that made the backup. The other type would see it as empty.
 All functions do blocking I/O.
 """
 
@@ -32,8 +32,8 @@ _FORMAT_ERRORS: Final = (BadZipFile, EOFError, KeyError, RuntimeError, zlib.erro
 def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
     """Atomically write `snapshot` to `path` as a durable, verified backup that only its owner can read.
 
-    `kind` is the replica type, "replica" or "byte-replica". Raises OSError, StorageFailure, and ValueError
-    if the copy differs from the snapshot.
+    `kind` is the replica type, "replica" or "byte-replica". Raises ValueError if the written file fails
+    verification. I/O errors raise OSError or StorageFailure.
     """
     descriptor, name = tempfile.mkstemp(".part", f"{path.name}.", path.parent)
     unfinished = Path(name)
@@ -57,7 +57,8 @@ def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
 def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
     """Open a backup file, verify its digests, and yield (ZIP archive, snapshot manifest).
 
-    Raises OSError, and ValueError if the file is corrupt or is not of `kind` ("replica" or "byte-replica").
+    `kind` is the expected replica type, "replica" or "byte-replica". Raises ValueError if the backup is
+    corrupt or of another type, or OSError if it cannot be opened.
     """
     with open(path, "rb") as source:
         try:

@@ -1,6 +1,6 @@
 """Checks a stopped node's data directory for corruption, without modifying it.
 
-Checks the metadata files, runs `log_check` and `state_check`, and cross-checks their results.
+Verifies the metadata files, the Raft log and the state database, and that they agree with each other.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Report:
 
 
 def data_directory_in(path: Path) -> Path:
-    """Return `path`, or its subdirectory that holds the data if `path` belongs to a library replica."""
+    """Return the data directory at `path`: `path` itself, or the subdirectory that the library creates."""
     directories = (path, *(path / name for name in REPLICA_DIRECTORIES))
     return next((each for each in directories if _has_data(each)), path)
 
@@ -76,8 +76,8 @@ def _has_data(path: Path) -> bool:
 def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     """Take a shared lock on a data directory, so that no node can start on it while it is being read.
 
-    A copy without a LOCK file is not locked. Raises DataDirRefused if the directory is in use, was created by
-    a development build, or is no longer at `path` when the context exits.
+    Yields the open directory, unlocked if it has no LOCK file. Raises DataDirRefused if the directory is
+    missing, is in use, was created by a development build, or is no longer at `path` when the context exits.
     """
     if not path.is_dir():
         raise DataDirRefused(path, "no such directory")
@@ -97,8 +97,8 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
 def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:
     """Check a data directory without scanning the state's rows. The caller must hold `locked_for_reading`.
 
-    `storage` opens the Raft log if it uses a custom backend. Raises OSError, and DataDirRefused if such a log
-    is found without `storage`, or if `path` is not a data directory.
+    `storage` is required if the Raft log uses a custom backend. Raises DataDirRefused if it is required but
+    not given, or if `path` is not a data directory. I/O errors may raise OSError.
     """
     return _DirectoryCheck(path, on_progress, storage or storage_of(path)).run(None)
 

@@ -85,10 +85,11 @@ def plan_recovery(report: Report) -> Recovery:
 def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
     """Durably make the node the only voter of a new cluster, and return the new cluster id.
 
-    `storage` is only needed for a custom log storage. Root must first switch to the directory's owner.
+    `storage` is only needed for a custom log backend. When running as root, switch to the data directory's
+    owner first. If this call is interrupted, the node cannot become the leader until recovery is repeated.
 
-    After a crash during this call, the node cannot become the leader until the recovery is repeated. Raises
-    StorageFailure, and DataDirRefused if the directory is in use or has changed since `recovery` was planned.
+    Raises DataDirRefused if the directory is in use or has changed since `recovery` was planned, or
+    StorageFailure on a disk error.
     """
     path = recovery.report.path
     with (

@@ -147,7 +147,7 @@ def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) 
 
     `cut` maps RocksDB WAL file names to the number of bytes to read, which excludes tails torn by a crash.
 
-    Raises StorageFailure, OSError, and the exceptions of a custom storage.
+    Raises StorageFailure or OSError if the log is unreadable. Exceptions from a custom backend propagate.
     """
     if not isinstance(storage, str):
         with closing(storage(path, False)) as opened:

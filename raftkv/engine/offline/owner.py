@@ -35,7 +35,7 @@ def become_owner(directory: Path) -> None:
     """If running as root, permanently switch to the user and groups of the directory's owner.
 
     If the directory does not exist, use its nearest existing parent. Raises PermissionError if the path
-    contains another user's symbolic link or the owner cannot access the directory, and other OSErrors.
+    contains a symbolic link that root does not own, or if the owner cannot access the directory.
     """
     if os.geteuid() != 0:
         return
@@ -59,10 +59,10 @@ def become_owner(directory: Path) -> None:
 
 
 def become_owner_of_data(path: Path, *, create: bool = False) -> None:
-    """If running as root, switch to the data directory's owner. With `create`, root creates it if missing.
+    """If running as root, switch to the owner of the data directory `path`; see `become_owner`.
 
-    Raises the errors of `become_owner`, and DataDirRefused if root owns the directory but another user could
-    replace it or plant links in it.
+    If the process stays root, `create` creates a missing directory. DataDirRefused is then raised if `path`
+    is not a directory, or if another user could replace it or plant links in it.
     """
     become_owner(path)
     if os.geteuid() != 0:

@@ -40,11 +40,11 @@ def restoring(
     restored: bytes,
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new),
 ) -> Iterator[Path]:
-    """Create a restored data directory at `path`, which must be empty or missing. It may be a mount point.
+    """Set up a data directory for restoring a backup. `path` must be empty or missing.
 
-    Yields the path at which the caller must create a durable state database with no membership. On exit, adds
-    an empty Raft log, created by `open_log(path, is_new)`, and the node's identity. `members` holds (node id,
-    peer address) for the new cluster, and `restored` is an id for the restored data.
+    Yields the path where the caller must durably write the state database, without the old membership. On
+    exit, saves the node's identity and creates an empty Raft log with `open_log(path, is_new)`. `members`
+    lists the new cluster's (node id, peer address) pairs. `restored` identifies the restore point.
 
     Raises DataDirRefused if `path` is in use or not empty, UnknownClusterVersion if the data needs a newer
     release, and StorageFailure on I/O errors. No node can use a partial restore; repeat the call to redo it.
@@ -77,7 +77,7 @@ def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
 
 
 def flush_rows(store: KvStore) -> None:
-    """Flush `store` to disk. Raises StorageFailure on an I/O error, or if it gave up waiting for space."""
+    """Flush `store` to disk. Raises StorageFailure on an I/O error or a full disk."""
     store.flush()
     if not store.is_flushed:
         raise StorageFailure("restoring the state", "the disk is full")

@@ -1,6 +1,6 @@
 """Creates a snapshot of this node for a backup client, which copies it file by file with the node online.
 
-A `SnapshotSender` reads the files: `begin` maps to its Offer, `read` to a ChunkRequest, and `end` to Done.
+The client calls `begin`, then `read` for each chunk, then `end`. A `SnapshotSender` reads the files.
 
 Only one backup can exist at a time, because each pins files that compaction would otherwise remove. A backup
 is not bound to a connection, so the client can resume after reconnecting. It is removed when the client calls
@@ -59,7 +59,7 @@ class Backups:
     """Creates snapshots for backup clients and serves their reads. All methods run on the event loop."""
 
     def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
-        """Start with no backup. `worker` does the disk I/O, and no other thread may create snapshots."""
+        """Prepare to serve backups of `disks`. `worker` must be the only thread that creates snapshots."""
         self._disks = disks
         self._clock = clock
         self._worker = worker

@@ -189,7 +189,7 @@ class SnapshotManager:
     # -- sending ----------------------------------------------------------------------------
 
     def send_to(self, node_id: int) -> None:
-        """Send a snapshot to a follower. An existing snapshot is reused if the log still continues it."""
+        """Send a snapshot to a follower, reusing the current one if the log still has all later entries."""
         self._waiting.add(node_id)
         if self._disks.space.is_full:
             log.warning("cannot create a snapshot for node %d until disk space is freed", node_id)
@@ -345,8 +345,8 @@ class SnapshotManager:
     def _free_up_space(self, offered: EntryId, shortfall_bytes: int) -> None:
         """Drop this follower's stale state if that frees enough disk space to receive a snapshot.
 
-        `offered` is the last entry of a snapshot that needed `shortfall_bytes` more space. Dropping writes a
-        marker file and raises RestartNeeded.
+        `offered` is the snapshot's last entry, and `shortfall_bytes` is the extra space that it needs. To
+        drop the state, this writes a marker file and raises RestartNeeded.
 
         The log, term and vote are kept, so the node votes as before and honors all its acknowledgments. It
         cannot apply entries or serve reads until it has a snapshot. This is safe because:
@@ -357,7 +357,7 @@ class SnapshotManager:
            becomes the leader nor is needed as one, as long as its log does not grow.
         3. Its log does not grow, because it accepts no entries (see `Engine`). It reports a full disk, which
            makes any leader offer snapshots, even one that still has the entries (`health.disk_space`).
-        4. Nothing is applied or read, because the node runs on a placeholder (`storage.resync`).
+        4. Nothing is applied or read, because an empty placeholder replaces the state (`storage.resync`).
 
         The SST files are deleted at startup, so a crash leaves either the complete old state or the marker.
 
@@ -391,8 +391,8 @@ class SnapshotManager:
     def install(self, entry_id: EntryId) -> None:
         """Durably replace the state with the received snapshot, which must end at `entry_id` (Raft §7).
 
-        Blocks the event loop; the old state is deleted later, on a thread. Raises StorageFailure, and
-        UnknownClusterVersion if the snapshot needs a newer release.
+        Blocks the event loop; the old state is deleted later, on a thread. Raises UnknownClusterVersion if
+        the snapshot needs a newer release, or StorageFailure on a disk error.
         """
         received = self._received
         disks = self._disks

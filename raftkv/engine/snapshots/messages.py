@@ -13,19 +13,19 @@
 For a backup, any node can play the leader's role, and `backups` stands in for the follower. Between nodes,
 each message is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
 
-    all          +---------+----------------+-----
-                 | kind u8 | snapshot id 16 | ...
-                 +---------+----------------+-----
+A message starts with its kind (u8) and a 16-byte snapshot id. Its class documents the remaining fields:
+
+    message     kind   fields (u64 is a 64-bit integer; a field without a size takes the remaining bytes)
     Offer          1   term u64, leader id u32, number u32, rate u64, window u32, chunk bytes u32, manifest
     ChunkRequest   2   offset u64, length u32, bytes done u64, name
-    Chunk          3   offset u64, crc32 u32 of the data, length u8 of the name, name, data
+    Chunk          3   offset u64, crc32 u32 of the data, name prefixed by its length u8, data
     KeepAlive      4   bytes done u64
     Refuse         5   reason
     Decline        6   error code u8, reason
     Done           7
     Request        8   with a snapshot id of zeros
 
-File names are text here. Manifests and snapshot ids are opaque bytes.
+File names are text. This module treats manifests and snapshot ids as opaque bytes.
 """
 
 from __future__ import annotations

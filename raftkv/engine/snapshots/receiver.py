@@ -10,7 +10,7 @@ transfers never overlap.
 Each file is written sequentially, so that its size shows how much of it was received. A chunk that arrives
 out of order is buffered in memory until the lost chunk before it has been resent.
 
-Invariant: the number of chunks that are requested, buffered or being written never exceeds the window.
+Invariant: at most `window_chunks` chunks are requested, buffered or being written at any time.
 """
 
 from __future__ import annotations

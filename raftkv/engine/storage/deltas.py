@@ -3,8 +3,8 @@
     before   | head |  kept  | dropped |   kept   |
     after    | HEAD |  kept  |  MIDDLE   |   kept   |
 
-The head is always sent, because rows usually start with a header that every write changes. Pages (the rows
-that make up a tree) have a shorter header than other rows.
+The delta holds only the uppercase parts. HEAD, the first few bytes, is always included because most rows
+start with a header that every write changes. MIDDLE is the range that differs in the rest of the row.
 
 Deltas are not idempotent, and apply only to their base version. This is safe because the store writes rows
 and the applied index atomically: crashes, snapshots and backups all leave the state at an entry boundary.
@@ -34,7 +34,7 @@ _NUMBER_BYTES: Final = 3
 
 
 class WrongBase(RowStoreFailure):
-    """A delta does not match the stored row, which means that this node's data differs from the leader's."""
+    """A replicated diff does not apply to the local row, so this node's data differs from the leader's."""
 
     def __init__(self, row_key: bytes) -> None:
         super().__init__(
@@ -46,7 +46,7 @@ class WrongBase(RowStoreFailure):
 def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Delta | None:
     """Return the delta that turns `base` into `row`, or None if it would save too little space.
 
-    A delta always includes the row's header, which is shorter for a B-tree page (`is_page`).
+    The first 24 bytes of `row` are always included, or the first 3 if it is a B-tree page (`is_page`).
     """
     shorter_bytes = min(len(base), len(row))
     head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES

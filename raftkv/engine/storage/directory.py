@@ -353,10 +353,10 @@ class DataDir:
         save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
-        """Raise the FORMAT file's cluster version to the one encoded in `payload` (None: the first version).
+        """Record a data format upgrade in the FORMAT file, so that older releases reject the directory.
 
-        This keeps older releases from opening the directory, so call it before storing data in that version.
-        Raises UnknownClusterVersion if this release does not support the version, and StorageFailure.
+        Call this before storing data in the new format. `payload` is the encoded cluster version, or None for
+        the first. Raises UnknownClusterVersion if it is unsupported, or StorageFailure on a disk error.
         """
         cluster_version = decode_cluster_version(payload)
         if cluster_version <= self._cluster_version:
@@ -366,11 +366,10 @@ class DataDir:
         self._cluster_version = cluster_version
 
     def install_state(self, incoming: IncomingSnapshot) -> None:
-        """Durably make a finished snapshot the current state, and update `state_path` and `installed`.
+        """Durably make a fully received snapshot the current state. Blocks.
 
-        Blocks. A `KvStore` that is open keeps using the old state. Raises UnknownClusterVersion if this
-        release can't apply the entries after the snapshot. Raises StorageFailure; a restart then finds the
-        old or the new state.
+        An open `KvStore` keeps using the old state. Raises UnknownClusterVersion if the snapshot needs a
+        newer release. A disk error raises StorageFailure, leaving either the old or the new state.
         """
         self.prepare_cluster_version(incoming.cluster_version)
         with disk_failures(f"installing a snapshot in {self.path}"):
@@ -425,9 +424,9 @@ class DataDir:
 
 
 def read_salvage(path: Path) -> Salvage:
-    """Read whichever metadata files of a data directory are intact. Raises StorageFailure.
+    """Return the metadata that is still intact in the data directory `path`, skipping corrupt files.
 
-    A single unreadable file is treated as corrupt. Several indicate a failing disk, and raise ReadFailed.
+    One file with a read error is skipped too. A second suggests a failing disk, and raises ReadFailed.
     """
     failures: list[ReadFailed] = []
 
@@ -461,9 +460,9 @@ def save_divergence(path: Path, reason: str) -> None:
 
 
 def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) -> None:
-    """Durably give a locked directory a new identity. The next `DataDir.open` sets its old files aside.
+    """Durably save the identity that a rejoining node adopts when it next opens its data directory `path`.
 
-    `rejoins_ms` holds the Unix times of recent member replacements. Raises StorageFailure.
+    `path` must be locked. `rejoins_ms` holds the Unix times of recent rejoins. Raises StorageFailure.
     """
     with disk_failures(f"saving {path / NEXT_IDENTITY}"):
         replace_file(path / REJOINS, encode_fields({"times_ms": rejoins_ms}))
@@ -495,7 +494,7 @@ def _read_committed(path: Path) -> EntryId | None:
 
 
 def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] | None]:
-    """Read the MEMBERS file, and return (applied state with the membership, rows that define users).
+    """Read the MEMBERS file, and return (membership with its log position, user account rows by key).
 
     Both are None if the file is missing or corrupt. The rows are None if never saved. Raises OSError.
     """
@@ -523,7 +522,7 @@ def _restrict_permissions(path: Path) -> None:
 
 
 def check_format_is_known(path: Path) -> None:
-    """Raise DataDirRefused unless the directory is empty or has a supported raftkv format. Raises OSError."""
+    """Raise DataDirRefused unless the directory is empty or in a supported format. I/O errors propagate."""
     refuse_development_format(path)
     if (path / RESTORING).exists():
         raise DataDirRefused(path, "found an interrupted restore; run it again, or empty the directory")
@@ -598,7 +597,7 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
 def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
     """Return the identity in a data directory's file `name`, or None if the file does not exist.
 
-    Raises OSError, and DataDirRefused if the file is corrupt.
+    Raises DataDirRefused if the file is corrupt. I/O errors propagate.
     """
     file = path / name
     try:

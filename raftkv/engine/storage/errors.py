@@ -35,7 +35,7 @@ class LogCorrupted(StorageFailure):
     """Log entries that this node may have acknowledged are corrupt or missing. The node must not vote."""
 
     def __init__(self, index: int | None, detail: str) -> None:
-        """Create the error. `index` is the first corrupt or missing log entry, or None if unknown."""
+        """Describe corruption at `index`, the first corrupt or missing log entry (None if unknown)."""
         detail = real_paths(detail)
         where = "" if index is None else f" at entry {index}"
         super().__init__(
@@ -95,7 +95,7 @@ def reading(what: Path | str) -> Iterator[None]:
 def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:
     """Return the storage exception for an OSError or a RocksDB error. Re-raise any other exception.
 
-    `action` names the failed operation in the message. Hot paths use this because `disk_failures` is slower.
+    `action` names the failed operation in the message. This is faster than `with disk_failures(...)`.
     """
     # rocksdict raises bare `Exception`s, so only the text distinguishes a full write buffer from a broken
     # disk. It raises other types for a caller's mistake.

@@ -20,7 +20,8 @@ _Fields = TypeVar("_Fields")
 
 
 def file_exists(path: Path) -> bool:
-    """True if the file exists. Unlike `Path.exists` in Python 3.14, raises ReadFailed or OSError on error."""
+    """True if the file exists. Raises ReadFailed on EIO, or OSError if the check fails for another reason."""
+    # `Path.exists` hides these errors in Python 3.14.
     with suppress(FileNotFoundError, NotADirectoryError), reading(path):
         path.stat()
         return True

@@ -2,7 +2,7 @@
 
 The file is read first, so a release that does not support the format or the cluster version leaves the
 directory unchanged. Every release must write it with `files.encode_fields`, and keep the current fields.
-The checksum distinguishes a newer release's file from a corrupt file, from which a node recovers.
+A checksum lets a node tell a corrupt file, which it can recover from, from one written by a newer release.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _DEVELOPMENT_TEXT: Final = (
 
 
 def refuse_development_format(path: Path) -> None:
-    """Raise DataDirRefused if a pre-release development build created the directory. Raises OSError."""
+    """Raise DataDirRefused if a pre-release build created the data directory. I/O errors propagate."""
     file = path / "FORMAT"
     if file.is_file() and read_file(file).startswith(b"raftkv "):
         raise DataDirRefused(path, _DEVELOPMENT_TEXT)
@@ -39,7 +39,7 @@ def write_format(path: Path, version: int) -> None:
 def read_format(path: Path) -> int:
     """Return the cluster version recorded in a data directory's FORMAT file.
 
-    Raises OSError, and DataDirRefused if the file is missing, corrupt or unsupported by this release.
+    Raises DataDirRefused if the file is missing, corrupt or unsupported. I/O errors propagate.
     """
     try:
         number, version, release = decode_fields(

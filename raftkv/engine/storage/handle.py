@@ -27,7 +27,10 @@ class DirectoryHandle:
     """An open directory and the lock on its LOCK file."""
 
     def __init__(self, path: Path) -> None:
-        """Open or create the directory. Raises DataDirRefused for a file, StorageFailure on I/O errors."""
+        """Open or create the directory `path`.
+
+        Raises DataDirRefused if `path` is not a directory, or StorageFailure on I/O errors.
+        """
         with disk_failures(f"opening the data directory {path}"):
             if not path.exists():
                 make_directory(path, MODE)

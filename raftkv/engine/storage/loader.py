@@ -142,7 +142,10 @@ class Loader:
         return True
 
     def _maybe_step(self, prefetch: _Prefetch) -> bool:
-        """Queue the next uncached rows of `prefetch` for loading. False if done or the queue is full."""
+        """Start loading the next batch of rows for `prefetch`.
+
+        Return False if it has no rows left, or if too many rows are already waiting to be loaded.
+        """
         if self._unloaded_count >= ROWS_MAX:
             return False
         searches = prefetch.searches
@@ -170,7 +173,7 @@ class Loader:
             prefetch.end()
 
     def _sample(self, row_key: bytes) -> None:
-        """Time a read on the event loop, and keep prefetching only if such reads are slow on average."""
+        """Read one row on the event loop to measure disk latency. Stop prefetching if the average is low."""
         began_ns = self._now_ns()
         self._store.get(row_key)
         now_ns = self._now_ns()

@@ -35,8 +35,8 @@ _NONCE_DIGITS: Final = 8
 def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[Path], bool]) -> None:
     """Move the files `names`, which belong to the node's former id, into a subdirectory of `path`.
 
-    The subdirectory is named `replaced-<nonce>` and deleted later, or `kept-<nonce>` if `may_delete` returns
-    False for it. `nonce` comes from the new identity. `path` must be locked. Idempotent. Raises OSError.
+    The subdirectory is `replaced-<nonce>` if `may_delete(subdirectory)` is True, otherwise `kept-<nonce>`.
+    `nonce` is the data directory's new random id. `path` must be locked. Idempotent. Raises OSError.
     """
     suffix = nonce.hex()[:_NONCE_DIGITS]
     replaced = path / f"replaced-{suffix}"

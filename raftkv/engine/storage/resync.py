@@ -2,7 +2,7 @@
 
 A corrupt node resyncs as follows:
 
-1. A read fails, or a majority agrees on a different digest. The state is marked (`state.corruption`).
+1. A read fails, or the data differs from the majority's. The node writes a marker file (`state.corruption`).
 2. The node restarts, because the failed read may have interrupted any operation.
 3. It finds the marker and runs on the placeholder, leaving the corrupt files untouched. The log is intact,
    so the node still votes and stores entries, but it neither applies them nor serves data.

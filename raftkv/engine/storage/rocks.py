@@ -115,14 +115,13 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
 def open_read_only(
     path: Path, options: Options, *, what: str, scratch: Path | None = None, cut: dict[str, int] | None = None
 ) -> Iterator[Rdict]:
-    """Open a closed database for reading, without changing its files. `what` names it in error messages.
+    """Yield the database at `path`, opened without changing its files. It must not be open elsewhere.
 
-    RocksDB opens a temporary directory of symlinks to the files. It is named with VIEW_PREFIX and created in
-    `scratch`, or in the system's temporary directory if that is None. Nodes pass `scratch` because they
-    cannot rely on space elsewhere. Files listed in `cut` appear truncated to the given lengths.
+    `what` names it in error messages. Temporary files go in `scratch`, or in the system's temporary directory
+    if that is None. `cut` maps file names to lengths: only that many bytes of those files are read.
 
-    The block must release all iterators and other database objects before it exits. rocksdict errors, and
-    OSErrors outside the block, are raised as StorageFailure. Other exceptions propagate unchanged.
+    Release all iterators and other database objects before the `with` block exits. Raises StorageFailure if
+    the database cannot be opened or read.
     """
     is_open = False
     try:

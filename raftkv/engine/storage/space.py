@@ -7,6 +7,9 @@ a compaction has rewritten the affected SST files. The free space is therefore d
     |           FULL           |                        LOW                    |     NONE
     | exhausted |                            |<- next flush and compaction   ->|
 
+At LOW, writes that add data are rejected. At FULL, all client writes are. An exhausted node also rejects the
+leader's entries.
+
 The floor is `disk_free_min`, capped at a quarter of the disk so that small disks are usable. It is reserved
 for the log and for writes that were already accepted. The size of the next flush is added to the two lowest
 thresholds. To prevent flapping, a pressure level clears only a quarter of the floor above its threshold.
@@ -141,7 +144,7 @@ class DiskSpace:
 
     @property
     def is_low(self) -> bool:
-        """True if the disk pressure is LOW or FULL."""
+        """True if the disk is low on space or full."""
         return self.disk_pressure is not DiskPressure.NONE
 
     @property

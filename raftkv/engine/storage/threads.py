@@ -7,7 +7,7 @@ prefetching rows. Jobs run in submission order, and none runs after a failure.
 are served by the next one. Callbacks run on the thread.
 
 Invariants:
-* A ticket is reported only after a sync that started after it was requested.
+* A sync request is reported as complete only by a sync that started after the request.
 * After a failure nothing is synced again: the kernel may have dropped the pages that it could not write, and
   a second fsync would report success.
 

@@ -43,14 +43,14 @@ def open_log(storage: Storage, path: Path, is_new: bool) -> AnyLogStore:
 
 
 def is_replica(path: Path) -> bool:
-    """True if a library replica has created its log in this data directory. Raises OSError, ReadFailed."""
+    """True if the data directory belongs to the embedded library, not to a server. I/O errors propagate."""
     return file_exists(path / _STORAGE_FILE)
 
 
 def storage_of(path: Path) -> str:
     """Return the storage backend of a data directory's log: "rocksdb" or "sqlite".
 
-    Raises DataDirRefused for any other backend, such as a custom one. Also raises OSError and ReadFailed.
+    Raises DataDirRefused for any other backend, such as a custom one. I/O errors propagate.
     """
     name = read_file(path / _STORAGE_FILE).decode(errors="replace").strip() if is_replica(path) else "rocksdb"
     if name not in ("rocksdb", "sqlite"):

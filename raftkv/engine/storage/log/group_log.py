@@ -1,9 +1,7 @@
 """Stores the Raft log and the hard state in the database that `LogStore` has opened.
 
-Compaction drops the oldest entries (Raft §7). The id of the last dropped entry is kept as the boundary:
-
-    dropped ... boundary | first_index ... last_index        first_index == boundary.index + 1, always;
-                                                             empty: last_index == boundary.index
+Compaction drops the oldest entries (Raft §7). The term and index of the last dropped entry are kept as the
+*boundary*. `first_index` is always `boundary.index + 1`. In an empty log, `last_index` is `boundary.index`.
 
 Invariants:
 * Entry indexes are contiguous, and terms never decrease (Raft §5.3, log matching).
@@ -46,10 +44,13 @@ _POINT_DELETES_MAX = 256
 
 
 class GroupLog:
-    """The group's log and hard state. Implements the Raft core's `LogReader`."""
+    """The Raft log entries, current term and vote, stored in RocksDB. Implements `LogReader`."""
 
     def __init__(self, writes: LogWrites) -> None:
-        """Find both ends of the log. Raises LogCorrupted if they are bad, StorageFailure on I/O errors."""
+        """Load the log's metadata from the open database in `writes`, and verify the latest entries.
+
+        Raises LogCorrupted on corruption, or StorageFailure on I/O errors.
+        """
         self._database = writes.database
         #: Total size of the entries that were written since the log was opened.
         self.appended_bytes = 0
@@ -153,7 +154,7 @@ class GroupLog:
         self._runs.clear()
 
     def _drop(self, boundary: EntryId, *, end: int) -> None:
-        """Atomically delete the entries below index `end`, and store `boundary` as the last compacted one."""
+        """Atomically delete the entries below index `end` and save `boundary` as the last compacted entry."""
         batch = WriteBatch(raw_mode=True)
         self._delete(batch, first=self.first_index, end=end)
         batch.put(BOUNDARY_KEY, boundary_row(boundary))

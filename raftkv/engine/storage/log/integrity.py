@@ -74,7 +74,7 @@ def check_integrity(
 def read_synced_count(path: Path) -> int:
     """Return how many puts and deletes were fsynced to the log at `path`, according to its SYNCED file.
 
-    Raises OSError, and LogCorrupted if that file is missing or invalid.
+    Raises LogCorrupted if that file is missing or invalid. I/O errors propagate.
     """
     file = path / SYNCED_FILE
     try:
@@ -86,10 +86,10 @@ def read_synced_count(path: Path) -> int:
 def _recoverable(
     path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
-    """Return (count, cut): how many puts and deletes precede the log's first lost write, and where they end.
+    """Find the longest gap-free sequence of writes that can be recovered from the log database at `path`.
 
-    `cut` maps WAL file names to the lengths to truncate them to. It is empty if no write follows a lost one.
-    `wal_sizes` maps them to their current lengths. Also verifies about `table_bytes` of SST files.
+    Return (number of puts and deletes in it, {WAL file name: length to truncate to}). The dict is empty if
+    there is no gap. `wal_sizes` holds the current lengths. Also verifies about `table_bytes` of SST files.
     """
     wals = list(wal_sizes)
     with open_read_only(
@@ -101,7 +101,7 @@ def _recoverable(
     def count_after(cut: dict[str, int]) -> int | None:
         """Return how many puts and deletes survive truncating each WAL file to its length in `cut`.
 
-        Return None if some writes before the last surviving one are missing.
+        Return None if the surviving sequence of writes has a gap.
         """
         with open_read_only(path, options, what="the Raft log", scratch=scratch, cut=cut) as database:
             count = count_of(database.get(COUNT_KEY))

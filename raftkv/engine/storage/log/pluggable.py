@@ -1,11 +1,10 @@
 """Keeps the Raft log in any database that can implement the four blocking methods of `LogStorage`.
 
-`BufferedLog` collects changes in memory, and `sync` passes them to the storage as one transaction:
+`BufferedLog` collects changes in memory, and `sync` passes them to the storage as one transaction. Entries
+that are still buffered are read from memory, and older entries from the storage.
 
-    dropped ... boundary | first_index ... (read from the storage) | tail_first ... last_index (in memory)
-
-The storage may still hold dropped entries, and replaced entries from `tail_first` on. They are never read,
-and the next write deletes them, so a read never touches an entry that a concurrent write is changing.
+The storage may still hold entries that were compacted or overwritten in memory. They are never read, and the
+next write deletes them, so a read never touches an entry that a concurrent write is changing.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class LogChange:
     """A change to the log, which a `LogStorage` must apply as one transaction.
 
     Delete the entries up to and including `boundary.index`, and those from `replace_from` on. Then add
-    `entries`, which start at `replace_from`. Store `hard_state`, `boundary` and `last_index` for `load`.
+    `entries`, which start at `replace_from`. Finally, save `hard_state`, `boundary` and `last_index`.
     """
 
     hard_state: HardState
@@ -55,10 +54,10 @@ class LogChange:
 
 
 class LogStorage(Protocol):
-    """A database for one Raft log. An exception stops the replica, except EIO in `load` or `read`.
+    """The interface of a custom storage backend for one Raft log.
 
-    Calls come from several threads, one at a time, except that a `read` may overlap a `write` of other
-    entries.
+    Any exception stops the replica, except an OSError with errno EIO from `load` or `read`. Calls come from
+    several threads but never overlap, except that a `read` may run during a `write` of other entries.
     """
 
     def load(self) -> StoredLog:
@@ -81,7 +80,7 @@ class BufferedLog:
     """
 
     def __init__(self, storage: LogStorage) -> None:
-        """Load the log and verify its latest entries. Closes the storage if that raises StorageFailure."""
+        """Load the log and verify its latest entries. On error, close `storage` and raise StorageFailure."""
         self._storage = storage
         #: Held during a whole write, so that writes reach the storage in order. Taken before `_lock`.
         self._write_lock = threading.Lock()

@@ -35,7 +35,7 @@ class AnyLogStore(Protocol):
         """Record how far the log is synced, so that startup can detect lost writes. Raises StorageFailure."""
 
     def sync_marker(self) -> None:
-        """Fsync the record of how far the log is synced. May run on a thread. Raises StorageFailure."""
+        """Fsync the log position saved by `mark_synced`. May run on a thread. Raises StorageFailure."""
 
     def reclaim(self, is_low: bool = False, /) -> None:
         """Free the disk space of compacted entries. `is_low` means that the disk is low on space.

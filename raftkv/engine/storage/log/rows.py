@@ -86,7 +86,7 @@ def count_row(count: int) -> bytes:
 
 
 def count_of(row: bytes | None) -> int:
-    """Decode the total number of puts and deletes in the log's database, or return 0 if `row` is None.
+    """Decode the row that counts all puts and deletes ever made to the log database. Return 0 for None.
 
     Raises LogCorrupted if the row is invalid.
     """

@@ -5,8 +5,8 @@ detect this, writes are counted in the database and, after each commit, in the f
 is not fsynced. It can lag after a power loss, but is ahead only if the database lost a synced write.
 If it is missing, the write-ahead log may have been lost along with it.
 
-SQLite resolves symbolic links, which defeats `storage.handle`. It uses the resolved path only to open its
-files, and to delete the write-ahead log on close. Both steps check that path first.
+SQLite accesses files by their real path, which may point elsewhere if the directory is moved or remounted
+(see `storage.handle`). The path is therefore checked before the only two steps that use it: open and close.
 """
 
 from __future__ import annotations

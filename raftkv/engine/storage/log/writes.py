@@ -111,7 +111,7 @@ class LogWrites:
             raise self.failure
 
     def _failed(self, action: str, error: Exception) -> StorageFailure:
-        """Mark the log as failed because the operation `action` raised `error`. Return its first failure."""
+        """Disable log writes because `action` raised `error`. Return the earliest failure, to be raised."""
         failure = failure_of(action, error)
         assert isinstance(failure, StorageFailure), f"{action}: a stalled write failed instead of blocking"
         if is_data_lost(failure):  # RocksDB reports corruption found by a compaction here

@@ -2,7 +2,7 @@
 
     SUSPECT     A read failed. The files are used again once they are verified (`health.verification`).
     VERIFIED    Replaces SUSPECT for a minute after verification, to detect a recurring failure.
-    CORRUPT     A problem that verification cannot detect: the digest differs, or the state was dropped.
+    CORRUPT     The data differs from the other replicas, or was discarded to free disk space.
 
 A state's markers are inside its directory, so the atomic step that installs a snapshot also removes them.
 The log's markers are in the data directory, because a library can store its log elsewhere.

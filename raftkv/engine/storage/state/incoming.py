@@ -68,10 +68,9 @@ class IncomingSnapshot:
     ) -> None:
         """Prepare a subdirectory of `incoming_path` to receive a snapshot, resuming any earlier transfer.
 
-        SST files that exist in the `have` directories, or were received for other snapshots, are hard-linked
-        instead of transferred. Finding them reads every file of matching size. Other incoming snapshots are
-        then removed. Raises NoSpaceForSnapshot if the disk cannot hold the missing bytes plus
-        `reserved_bytes`, and StorageFailure.
+        SST files found in the `have` directories or in other incoming snapshots are hard-linked instead of
+        downloaded. The other incoming snapshots are then deleted. Raises NoSpaceForSnapshot if the download
+        would leave less than `reserved_bytes` free, or StorageFailure on a disk error.
         """
         self.manifest = manifest
         self.path = incoming_path / manifest.snapshot_id.hex()
@@ -129,7 +128,7 @@ class IncomingSnapshot:
         """Append bytes to a file. Return False, and write nothing, if `offset` is not its current end.
 
         Writes to different files may be interleaved. Raises ProtocolError if the range is not part of the
-        snapshot, and StorageFailure.
+        snapshot, or StorageFailure on a disk error.
         """
         file = self._files.get(name)
         if file is None or offset < 0 or not data or offset + len(data) > file.size_bytes:
@@ -266,5 +265,5 @@ def manifest_in(path: Path) -> Manifest | None:
 
 
 def files_in(path: Path) -> Path:
-    """Return the directory that holds the files of a snapshot in `incoming/`."""
+    """Return the subdirectory that holds the database files of the incoming snapshot at `path`."""
     return path / _FILES_DIRECTORY

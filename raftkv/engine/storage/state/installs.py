@@ -2,7 +2,7 @@
 
 The steps, and the effect of a crash after each:
 
-    1. move the snapshot's files/ to state-<next>/, sync      the old state is current: `clean_up` moves back
+    1. move the snapshot's files/ to state-<next>/, sync      the old state is current; the move is undone
     2. point STATE to state-<next>/, sync                     the new state is current
     3. delete the snapshot's directory, then the old state    `clean_up` finishes the deletion
 
@@ -63,7 +63,7 @@ def state_number(name: str) -> int:
 
 
 def read_pointer(data_dir: Path) -> StatePointer:
-    """Read which state directory is current. Raises OSError, and DataDirRefused for a corrupt STATE file."""
+    """Return which state directory is current. Raises DataDirRefused if the STATE file is corrupt."""
     file = data_dir / POINTER_FILE
     try:
         return decode_fields(read_file(file), _pointer_of) if file_exists(file) else StatePointer()
@@ -109,8 +109,8 @@ def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
 def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
     """Return the `incoming/` directory of a snapshot whose installation was interrupted, or None.
 
-    Such a snapshot's files were moved to a new state directory, but `pointer` still names the old one. Raises
-    OSError, and DataDirRefused if a newer state directory exists that no interrupted installation explains.
+    `pointer` names the current state directory. Raises DataDirRefused if a newer state directory exists for
+    any other reason. I/O errors propagate.
     """
     newer = [name for name in os.listdir(data_dir) if state_number(name) > state_number(pointer.directory)]
     if not newer:
@@ -129,8 +129,8 @@ def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
 def clean_up(data_dir: Path, pointer: StatePointer) -> None:
     """Roll back an interrupted install, and remove the temporary files and old states of an earlier process.
 
-    Partly received snapshots are kept so that the transfer can resume. Raises OSError. Raises DataDirRefused,
-    without changing anything, if `pointer` turns out to be stale.
+    Partly received snapshots are kept so that the transfer can resume. `pointer` names the current state
+    directory. If it is stale, raises DataDirRefused without changing anything. I/O errors propagate.
     """
     emptied = unfinished_install(data_dir, pointer)
     if emptied is not None:

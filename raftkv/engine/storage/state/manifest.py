@@ -1,11 +1,11 @@
 """The manifest of a snapshot: its last log entry, and the names, sizes and digests of its files.
 
-It is sent to followers and stored on disk in this format:
+It is sent to followers and stored on disk in this format, with each field's size in bytes below its name:
 
-    +-------+---------+-------+------+-------------+-------------------+------------+-------+
-    | crc32 | version | index | term | log_time_ms | length            | file count | files |
-    | 4     | 1       | 8     | 8    | 8           | 4, the membership | 4          |       |
-    +-------+---------+-------+------+-------------+-------------------+------------+-------+
+    +-------+---------+-------+------+-------------+--------+------------+------------+-------+
+    | crc32 | version | index | term | log_time_ms | length | membership | file count | files |
+    | 4     | 1       | 8     | 8    | 8           | 4      | length     | 4          |       |
+    +-------+---------+-------+------+-------------+--------+------------+------------+-------+
 
     each file                                       all integers are big-endian and unsigned
     +--------+-----------------+------------+--------+

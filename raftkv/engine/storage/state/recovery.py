@@ -34,8 +34,8 @@ class RecoverableLog(Protocol):
 def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: EntryId | None) -> None:
     """At startup, finish any interrupted snapshot installation, and check the Raft log against the state.
 
-    `installed` is the last entry of the latest installed snapshot. If the log does not continue from it, the
-    log is reset to start there. Raises StorageFailure, and LogCorrupted if the last applied entry is missing.
+    `installed` is the last entry of the latest installed snapshot, if any. Raises LogCorrupted if the log is
+    missing the last `applied` entry, or StorageFailure on a disk error.
     """
     # The reset needs no sync, because it is repeated after another crash.
     if installed and needs_reset(group_log, installed):
@@ -72,7 +72,8 @@ def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:
 def _finish_install(group_log: RecoverableLog, applied: AppliedState, installed: EntryId) -> None:
     """Finish an interrupted snapshot installation, by resetting the log to start after `installed`.
 
-    Raises LogCorrupted if an interruption cannot explain the mismatch between the log and the state.
+    `installed` is the snapshot's last entry. Raises LogCorrupted if a crash during installation could not
+    have left this log and state, for example because `applied` is past the snapshot.
     """
     if (applied.term, applied.index) != (installed.term, installed.index):
         raise LogCorrupted(

@@ -30,10 +30,10 @@ _REASON: Final = re.compile(r"Table #\d+: ignoring (.*)")
 
 
 def verify_table(path: Path, *, scratch: Path | None) -> None:
-    """Verify the checksums of all blocks in an SST file. Blocks, but releases the GIL.
+    """Verify all block checksums in an SST file. This call is blocking, but releases the GIL.
 
-    A temporary directory is created in `scratch`. Raises StorageFailure; use `is_data_lost` to check whether
-    the file itself is at fault.
+    Temporary files go in `scratch`. Raises StorageFailure if the file is corrupt or the check cannot run.
+    `is_data_lost` distinguishes the two cases.
     """
     action = f"verifying {path.name}"
     options = Options(raw_mode=True)
