@@ -104,9 +104,10 @@ class Simulation:
     async def start_bytes(
         self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
     ) -> SimulatedCluster[ByteReplica]:
-        """Start a cluster of `size` ByteReplicas, like `start`. Each calls `make_machine` on every startup.
+        """Start a cluster of `size` ByteReplicas, like `start`.
 
-        Equal states must produce identical snapshots, so sort any sets in `snapshot`.
+        Each replica calls `make_machine` at every startup. Equal states must produce identical snapshots, so
+        sort any sets in `snapshot`.
         """
         return await self._start(
             lambda make, *args, **kwargs: ByteReplica(make(), *args, **kwargs),

@@ -1,7 +1,7 @@
 """Lets two versions of a user's Structs and dataclasses coexist during a rolling upgrade or after a rollback.
 
 `UnknownMembers` keeps one version from dropping attributes that only the other declares. `fingerprint`
-recognizes the retry of an idempotent (`once`) call, even if another version sends it.
+recognizes the retry of an idempotent call, even if another version sends the retry.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ class UnknownMembers:
         self._new_classes: set[type] = set()
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
-        """Save the attributes in `data` that its decoded form `value` omits, so `encode` can restore them.
+        """Save any attributes lost in decoding `data` into `value` so that `encode` can restore them.
 
-        `row_key` is where the value is stored. It is None for call arguments and during read-only calls.
+        `row_key` is the value's storage key, or None for call arguments and during read-only calls.
         """
         affected_before = frozenset(self.affected)
         known = _encode(value)
@@ -102,11 +102,11 @@ class UnknownMembers:
             self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
-        """Record a row's deletion so that a new value at `row_key` inherits no attributes from the old."""
+        """Discard the attributes that were preserved for the value at `row_key`, which is being deleted."""
         self._by_row.pop(row_key, None)
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
-        """Return a tree of the attributes that were skipped, at any depth, in decoding `data` into `value`.
+        """Return a tree of the attributes that are in `data` but missing from its decoded form `value`.
 
         `is_stored` is True if a command loaded the value from the state, rather than from its arguments.
         """
@@ -153,16 +153,16 @@ class UnknownMembers:
                 self._note_existing([*_children_of(value).values(), *_keys_of(value)], copied)
 
     def _may_be_affected(self, value: Any) -> bool:
-        """True if `value` may be, or contain, a copy of an object that has undeclared stored attributes."""
+        """True if `value` may be or contain a copy of an object with attributes from another code version."""
         kinds: set[type] = {type(value)}
         if kinds <= _COLLECTIONS and not kinds <= self.affected:
             kinds = set(map(type, [*value, *value.values()] if isinstance(value, dict) else value))
         return any(_may_contain_copy(kind, original) for kind in kinds for original in self.affected)
 
     def encode(self, value: object, row_key: bytes | None) -> bytes:
-        """Serialize `value`, adding back the undeclared attributes that were skipped when it was decoded.
+        """Serialize `value`, adding back the stored attributes that only other versions of its class declare.
 
-        `row_key` is where it will be stored, or None for a method's return value. Raises TypeError if such
+        `row_key` is the value's storage key, or None for a method's return value. Raises TypeError if those
         attributes cannot be preserved.
         """
         return self._encode_preserving(value, self._by_row.get(row_key or b""), is_stored=row_key is not None)
@@ -194,10 +194,10 @@ class UnknownMembers:
         return _join(parts | {label: part for label, part in origin.unknown.items() if label not in parts})
 
     def _origin_of_new(self, value: object, replaced: _Decoded | None) -> _Decoded:
-        """Return `replaced` if the new object `value` inherits its undeclared attributes, else a placeholder.
+        """Decide whether the new object `value` inherits attributes that another code version stored.
 
-        `replaced` is the stored object that `value` overwrites, if any. The decision is recorded so that
-        `check_stored` can verify it.
+        `replaced` describes the stored object that `value` overwrites, if any. Return `replaced` if its
+        attributes carry over to `value`, or else a record with no attributes.
         """
         kind = type(value)
         self._new_classes.add(kind)
@@ -213,7 +213,7 @@ class UnknownMembers:
         return _NOTHING
 
     def check_stored(self) -> None:
-        """Raise TypeError if the command may drop or duplicate attributes declared only by other versions."""
+        """Raise TypeError if the command may lose or duplicate attributes stored by another code version."""
         for key, decoded in self._by_id.items():
             if decoded.unknown or decoded.frozen:
                 owners_count = (key in self._stored_ids) + (key in self._inherited_ids)
@@ -312,8 +312,9 @@ def _is_declared(info: inspect.Type, data: Any) -> bool:
 def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]:
     """Hash a call's arguments `value` attribute by attribute, to recognize retries across code versions.
 
-    Return a digest for each attribute path, such as `.payment.cents`. Two calls count as equal if they agree
-    on the paths that both have, so an attribute that only one version declares makes no difference.
+    Return a digest for each attribute path, such as `.payment.cents`, prefixed with `path`. Two calls count
+    as equal if they agree on the paths that both have, so an attribute that only one version declares makes
+    no difference.
 
     A collection is hashed as a whole. Its path includes `version`, a hash of the argument types, so its
     contents are compared only between calls from the same version.
@@ -336,7 +337,7 @@ def version_of(kind: Any) -> str:
 
 
 def _digest(value: object) -> bytes:
-    """Return a digest that does not depend on the order of sets and dicts."""
+    """Return an 8-byte hash of `value` that does not depend on the order of items in sets and dicts."""
     try:
         data = _encode_sorted(value)
     except TypeError:  # msgspec cannot sort some sets and dicts, such as a set of enums

@@ -114,7 +114,7 @@ class ThreadlessLoop(GuardedLoop):
 
 
 class _DelayedWriter:
-    """A `SyncWriter` whose syncs take effect after a random delay, unless the member crashes first."""
+    """A simulated fsync thread. Each sync completes after a random delay, unless the node crashes first."""
 
     def __init__(
         self, loop: ThreadlessLoop, sync: Callable[[], None], on_synced: Callable[[int], None]

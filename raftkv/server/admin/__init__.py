@@ -5,6 +5,6 @@ membership and the leader. `server` has ROLE, WAIT, SAVE and SHUTDOWN. `unsuppor
 would conflict with Raft.
 
 The handlers are stateless. A spec uses `Needs` to declare the server component that its handler receives as
-the first argument. Only the leader starts a membership change. Once a change has started, no error reply
-claims that it had no effect.
+the first argument. Only the leader starts a membership change. After that point, error replies never claim
+that the change had no effect.
 """

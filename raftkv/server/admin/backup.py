@@ -58,7 +58,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP LOG cluster first max-bytes    ->  applied entries, or null if `first` is not in the log
         RAFT BACKUP HOLD cluster name first [time] ->  OK
         RAFT BACKUP HEALTH cluster name [failure]  ->  OK
-        RAFT BACKUP MARK cluster                   ->  the index of a new entry without changes
+        RAFT BACKUP MARK cluster                   ->  the index of a newly appended no-op entry
 
     A node holds one backup at a time. The backup is removed after 90 s without a READ, or on the next BEGIN
     if its client has disconnected. A node without a leader rejects BEGIN, because the node may no longer be a

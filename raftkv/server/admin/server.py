@@ -86,7 +86,8 @@ def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> 
     """Return the reply to WAIT: the number of replicas that have fsynced the log up to `index`.
 
     On the leader, return None (keep waiting) while that number is below `least`. A follower cannot count
-    replicas. It returns the quorum size minus one to standalone clients, and an error to cluster clients.
+    replicas. It returns an error in cluster mode, and otherwise the guaranteed minimum: the quorum size minus
+    one.
     """
     reached = engine.replicas_at(index)
     if reached is not None:

@@ -109,7 +109,10 @@ class TreeCheck:
         return ""
 
     def _check_values(self, head: Head, targets: list[tuple[int, int]]) -> None:
-        """Check the rows that hold a key's large values. `targets` lists (row number, length) for each."""
+        """Verify the values of the collection `head` that are large enough to be stored in separate rows.
+
+        `targets` has each value's (row number, length). Raises ValueError on corruption.
+        """
         _require(len(targets) == len(dict(targets)) == head.values_count, "large value count mismatch")
         for number, length in targets:
             row = self._get_page(page_row(head.prefix, number))
@@ -174,7 +177,7 @@ class TreeCheck:
     def _pages(
         self, head: Head, root: Node | bytes, order: Order, low: Any = None, high: Any = None
     ) -> Iterator[Page]:
-        """Verify the B+ tree below `root`, and yield its leaf pages in order.
+        """Verify the B+ subtree at `root` in the collection `head`, and yield its leaf pages in order.
 
         The elements, or their hashes in a tree that is ordered by hash, must be in [low, high).
         """

@@ -194,8 +194,9 @@ class _StateCheck:
     def _is_untracked_stray(self, row_key: bytes, row: bytes) -> bool:
         """True if a collection's elements are stored under the wrong hash slot, and nothing will move them.
 
-        A RENAME before sharding leaves the elements under the old name's slot, and a background task normally
-        moves them. If the task misses them, a slot migration would separate the key from its elements.
+        In a cluster that is not sharded yet, RENAME leaves the elements under the old name's slot, and a
+        background task normally moves them. If the task misses them, a slot migration would separate the key
+        from its elements.
         """
         if self._ownership is None or self._ownership.physical_db != row_key[1]:
             return False
@@ -262,7 +263,7 @@ class _StateCheck:
         return ""
 
     def _look_up(self) -> None:
-        """Run the queued cross-checks between keys and their expiry index rows, with one batched read."""
+        """Check the queued keys and expiry index entries against each other, and report any mismatch."""
         expected = self._expected
         self._expected = []
         if not expected:
@@ -296,8 +297,8 @@ class _StateCheck:
 def _expiry_in(table: int, row: bytes) -> int:
     """Return the expiry time under which the key stored in `row` should be indexed, or 0 for none.
 
-    `table` selects the index: EXPIRES has the key's own expiry, and FIELDS the earliest one of its hash
-    fields.
+    If `table` is EXPIRES, this is the key's own expiry. If it is FIELDS, this is the earliest expiry among
+    the key's hash fields.
     """
     kind, expires_ms, _ = layout.unpack_value(row)
     value = row[layout.VALUE_OFFSET : layout.VALUE_OFFSET + 9]

@@ -1,8 +1,8 @@
 """Uses backpressure to bound the memory used by the requests and replies of all clients.
 
-A connection needs a grant from the budget before it reads more input, and a read needs one before it keeps a
-large reply. If no memory is available, the client waits, and TCP flow control slows it down. The budget has
-four parts:
+A connection must be granted memory from a per-node budget before it reads more input or buffers a large reply
+to a read command. If no memory is available, the client waits, and TCP flow control slows it down. The budget
+has four parts:
 
     1/3   shared by all requests and replies
     1/3   reserved for the oldest request so that it can finish when partial requests fill the shared part
@@ -17,7 +17,7 @@ Memory is reclaimed from a client in three cases:
 
 * The client is stalled: it has sent or read almost nothing for seconds, while others wait for its memory.
 * The waiting clients are deadlocked, because they hold the memory themselves. For example, each one sends
-  a long pipeline before reading any reply. The largest client fails.
+  a long pipeline before reading any reply. Memory is taken from the largest client.
 * Allocations that cannot wait exceed the whole budget.
 
 Clients do not report small changes. The budget measures a client when it requests a grant, when `update` is
@@ -81,7 +81,7 @@ class Usage:
 
 
 class Holder(Protocol):
-    """The interface through which the budget measures a client and reclaims its memory."""
+    """A client as seen by `MemoryBudget`, which measures the client's buffers and can make it free them."""
 
     def measure(self) -> Usage:
         """Return the client's current memory usage and the number of bytes that it has transferred."""
@@ -134,7 +134,7 @@ class _Account:
 
 
 class MemoryBudget:
-    """Grants memory to a node's clients, oldest request first."""
+    """Limits the total memory for requests and replies by making clients wait until enough is free."""
 
     def __init__(self, settings: ServerSettings, clock: DeadlineClock) -> None:
         """Create a budget of `in_flight_bytes_max` bytes for the requests and replies of all clients.
@@ -188,7 +188,7 @@ class MemoryBudget:
         return any(account.wait for account in self._accounts.values())
 
     def add_tight_listener(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever the budget comes under memory pressure (`is_tight`)."""
+        """Call `listener` whenever the memory for client requests and replies starts to run low."""
         self._tight_listeners.append(listener)
 
     def set_connections_bytes(self, size_bytes: int) -> None:
@@ -263,18 +263,18 @@ class MemoryBudget:
     def _has_space_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
         """True if the budget, including the part reserved for the oldest request, has `size_bytes` free.
 
-        `pool_bytes` gives the total memory in use for each size class of clients, "small" and "large".
+        `pool_bytes` has the memory in use, summed separately for clients with "small" and "large" buffers.
         """
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
-        """Return the one client that may use the memory reserved for the oldest unfinished request.
+        """Return the client that may use the memory reserved for the oldest unfinished request.
 
-        The candidates are `asking`, which is requesting memory now, and all clients that are waiting for
-        memory or may soon need more. The oldest candidate wins. If it is queued behind slow reads such as
-        KEYS, the oldest candidate that is running such a read wins instead, to avoid a deadlock.
+        This is normally the oldest of the clients that need more memory, including the requester `asking`.
         """
+        # If the oldest client is queued behind a slow read such as KEYS, prefer a client that is running such
+        # a read, to avoid a deadlock.
         silent_ns = self._clock.now_ns - _SILENCE_NS
         queued = None
         for account in self._accounts.values():
@@ -354,9 +354,9 @@ class MemoryBudget:
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
 
     def _break_deadlock(self, waiting: list[_Account]) -> None:
-        """Raise the oldest client's memory limit if the `waiting` clients are deadlocked.
+        """Let the oldest client exceed its usual memory limit if the `waiting` clients are deadlocked.
 
-        They are deadlocked if they themselves hold the memory that the oldest one is waiting for.
+        A deadlock occurs when the memory that this client needs is held by clients that also wait for memory.
         """
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
@@ -382,7 +382,7 @@ class MemoryBudget:
     # -- measuring --------------------------------------------------------------------------
 
     def update(self, client_id: int) -> None:
-        """Remeasure a client whose memory grew without a grant. Disconnect clients if over the limit."""
+        """Measure a client whose buffers have grown, and disconnect clients if the budget is exceeded."""
         if client_id in self._holders:
             self._drop_if_empty(self._measure(client_id))
             self._enforce_limits()
@@ -419,7 +419,7 @@ class MemoryBudget:
         return account
 
     def _book(self, account: _Account, size_bytes: int, *, is_grant: bool = False) -> None:
-        """Record that a client now uses `size_bytes`, in the pool of small, large or unauthenticated clients.
+        """Record that a client now uses `size_bytes` of memory, and update the budget's totals.
 
         `is_grant` is True if the size includes newly granted memory, and False if it was only measured.
         """
@@ -452,10 +452,10 @@ class MemoryBudget:
         return self._clock.now_ns - max(account.active_ns, account.served_ns) > stall_ns
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
-        """Free memory for the `waiting` clients by failing or disconnecting the clients that hold it.
+        """Free memory for the `waiting` clients by dropping the requests or connections that hold it.
 
-        Clients that have stopped sending or reading go first. Clients that are themselves waiting for memory
-        are failed only if they are deadlocked.
+        Clients that have stopped sending or reading are chosen first. Clients that are themselves waiting for
+        memory are chosen only if they are deadlocked.
         """
         needed_bytes = sum(account.wait.size_bytes for account in waiting if account.wait)
         holding = [account for account in self._accounts.values() if account.pool != "anonymous"]

@@ -95,8 +95,8 @@ class Checks:
     ) -> Error | None:
         """Return the error if a command must not run in the database `db`, else None.
 
-        `is_out_of_memory` is True if the data exceeds `maxmemory` and the caller is not exempt.
-        `is_imported` is True for the commands of the running import itself.
+        `is_out_of_memory` is True if the data exceeds `maxmemory` and the caller is not exempt. `is_imported`
+        is True if the command comes from `raftkv import`.
         """
         keyspace = self._keyspace
         if (ownership := keyspace.ownership) is not None:
@@ -119,8 +119,8 @@ class Checks:
     def allows_bulk(self, keys: Iterable[bytes]) -> bool:
         """True if writes to `keys` may run together, without a separate check of each command.
 
-        The shard must serve all keys in the selected database, there must be enough disk space, and no import
-        may be running. The caller still has to check `maxmemory`.
+        The shard must serve all keys in the selected database, there must be enough disk space, and `raftkv
+        import` must not be running. The caller still has to check `maxmemory`.
         """
         keyspace = self._keyspace
         if not self.may_add or keyspace.is_importing:
@@ -145,7 +145,7 @@ def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
 
 
 def is_refused_in_import(spec: CommandSpec) -> bool:
-    """True if clients can't run the command during an import, because it changes keys or functions.
+    """True if the command changes keys or functions, which clients may not do during `raftkv import`.
 
     Internal commands, which have no ACL category, are exempt.
     """
@@ -153,7 +153,7 @@ def is_refused_in_import(spec: CommandSpec) -> bool:
 
 
 def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    """True if a request gets -OOM before it starts while `maxmemory` is exceeded (redis getCommandFlags)."""
+    """True if the request is rejected with -OOM while `maxmemory` is exceeded (redis getCommandFlags)."""
     if spec.declared_flags is None:
         return spec.adds_data
     flags = spec.declared_flags(keyspace, args)
@@ -196,7 +196,7 @@ def repair_advice(reason: str) -> str:
 
 
 def unavailable_error(ownership: Ownership | None) -> Error | None:
-    """Return the error for a shard that is unavailable because it needs repair or has no slot table.
+    """Return the error for a shard that needs `raftkv shard repair` or has no slot assignments yet.
 
     Return None if the shard is available, or if the cluster is not sharded.
     """
@@ -237,7 +237,7 @@ def shard_refusal(
 
 
 def _imported_slot_refusal(ownership: Ownership, spec: CommandSpec, args: list[bytes]) -> Error | None:
-    """Check the slots of a command that a data import runs in database 0. Return the error, or None.
+    """Return an error if a command from `raftkv import` has keys in the wrong hash slots, else None.
 
     This shard must own the slots of all keys, and only MSET may span several slots.
     """

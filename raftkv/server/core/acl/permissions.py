@@ -81,7 +81,8 @@ class Patterns:
         self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
     def match_all(self, names: list[bytes]) -> bool:
-        """True if each key or channel in `names` matches a pattern. Joins the names to match them faster."""
+        """True if every key or channel in `names` matches at least one pattern."""
+        # Matching the joined names is faster than matching them one at a time.
         if len(names) == 1:
             if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
                 return True
@@ -114,9 +115,9 @@ class Patterns:
 
 @dataclass(slots=True)
 class Shortcut:
-    """A cached ACL check for one command, which allows a request if `patterns` match all keys or channels.
+    """A fast ACL check for one command: a request is allowed if `patterns` match all its keys or channels.
 
-    Any other request needs the full check, `User.denial`.
+    If they do not, the full check in `User.denial` decides.
     """
 
     #: Returns the keys or channels of a request.

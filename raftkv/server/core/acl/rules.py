@@ -101,8 +101,8 @@ def apply_rules(
 ) -> None:
     """Apply rules of ACL SETUSER to `user`, in place.
 
-    `required` has the digests of `requirepass`. Command names are validated only if `table` is given.
-    Raises CommandError if a rule is invalid, or if the user gets too many rules.
+    `required` has the password digests from the `requirepass` setting. Command names are validated only if
+    `table` is given. Raises CommandError if a rule is invalid, or if the user gets too many rules.
     """
     for rule in rules:
         if rule.startswith((b"#", b"!")) or rule.lower() in (b"nopass", b"resetpass", b"reset"):
@@ -121,7 +121,7 @@ def apply_rules(
 
 
 def adopt_requirepass(user: User, required: list[bytes]) -> None:
-    """If `user` relies on the `requirepass` setting, store that password in the user instead.
+    """If `user` relies on the `requirepass` setting, give it its own copy of the configured passwords.
 
     `required` has the digest of each accepted password. If it is empty, the user needs no password.
     """

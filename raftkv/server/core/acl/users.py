@@ -1,10 +1,9 @@
 """Stores users in the replicated state, and keeps a node's copy of them in memory.
 
-The client's node checks each request, but it may lag behind the leader. A user therefore gets a new ACL
-version whenever its permissions change, which revokes the old version. Each write carries the ACL version
-that it was checked against, in `Session.context`, and the leader rejects the write if that version is revoked
-in its uncommitted state. Versions are unique across users, so they also identify the user whose permissions
-apply to a script.
+The client's node checks each request, but it may lag behind the leader. Each revision of a user's permissions
+therefore has a number, the ACL version. A write carries the version that it was checked against. The leader
+rejects the write if the permissions have changed since, even if that change is not committed yet. Versions
+are unique across users, so they also identify the user whose permissions apply to a script.
 """
 
 from __future__ import annotations

@@ -52,10 +52,10 @@ def check_permissions(session: Session, spec: CommandSpec, args: list[bytes]) ->
 
 
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
-    """Return the (spec, args) to queue in a transaction in place of the command `spec`.
+    """Return the (spec, args) to queue for an ACL SETUSER or DELUSER (`spec`) inside MULTI.
 
-    `outcome` is either the internal write that ACL SETUSER or DELUSER was converted to, or an error. The
-    write is queued as is. For an error, a stub command is queued that returns this error at EXEC.
+    `outcome` is the result of validating the request: the internal write command to queue, or an error. An
+    error is queued as a stub command that returns it at EXEC.
     """
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
@@ -85,19 +85,18 @@ def check_queued(session: Session, queued: Queued, position: int) -> None:
 def runs_without_users(spec: CommandSpec) -> bool:
     """True if a command reveals no data, so it may run before this node can verify the login.
 
-    Commands that set up a connection or a transaction must pass. If SELECT or MULTI were rejected, the rest
-    of a pipeline could run in the wrong database, or outside its transaction.
+    Commands that set up a connection or a transaction must be allowed. If SELECT or MULTI were rejected, the
+    rest of a pipeline could run in the wrong database, or outside its transaction.
     """
     is_setup = "connection" in spec.acl_categories or "transaction" in spec.acl_categories
     return "before_users" in spec.traits or (is_setup and "admin" not in spec.flags)
 
 
 def must_wait_for_users(session: Session, spec: CommandSpec) -> bool:
-    """True if a node-local command must wait, because this node just started and its ACL may be stale.
+    """True if a command that runs on this node alone must wait until the node's ACL is up to date.
 
-    Until the node has caught up with the leader, pub/sub commands wait. Administrative commands wait only if
-    a remote client's ACL user needs no password, or if the node's data is corrupt. On a new node that has
-    never received the ACL users, nearly all commands wait.
+    This applies only between startup and catching up with the leader. Pub/sub commands wait, but most
+    administrative commands do not. If the node has never received the ACL, nearly all commands wait.
     """
     # Most administrative commands pass, because operators need them most when there is no leader. Reads and
     # writes need no such check. They wait until the node has caught up, and by then `adopt_users` has closed
@@ -147,9 +146,9 @@ class UnconfirmedLogins:
         return session.client_id in self._asked or session.client_id in self._newer
 
     def add(self, session: Session) -> None:
-        """Record that a login was checked against a possibly stale ACL, and catch up with the leader's log.
+        """Track a login that was checked against a possibly stale ACL, until this node has caught up.
 
-        Does nothing on the active leader, whose ACL is always current.
+        Does nothing on a leader that is serving requests, because its ACL is always current.
         """
         if not self._group.is_serving:
             self._newer.add(session.client_id)
@@ -162,9 +161,9 @@ class UnconfirmedLogins:
         self._newer.discard(client_id)
 
     def _confirm(self) -> None:
-        """Stop tracking the logins that preceded the last catch-up with the leader: they have proved valid.
+        """Stop tracking the logins that have proved valid now that this node has caught up with the leader.
 
-        If more clients have authenticated since, start another catch-up, which calls this method again.
+        If more clients have authenticated meanwhile, catch up again and repeat.
         """
         self._asked = self._newer
         self._newer = set()
@@ -175,7 +174,7 @@ class UnconfirmedLogins:
 
 
 def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: UnconfirmedLogins) -> set[Session]:
-    """Update each session to the current version of its user. Return the sessions that must be closed."""
+    """Apply the latest ACL to `sessions`. Return those that may have lost access and must be closed."""
     to_close = set()
     changed = set()
     end_ns = group.clock.now_ns() + _CHECKS_NS_MAX

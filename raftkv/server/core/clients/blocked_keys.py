@@ -2,10 +2,9 @@
 
 A woken client gets one attempt to pop, during which its element is not offered to any other client.
 
-When this node stores a change to a key, `_on_change` records it, and `_serve` wakes the key's clients.
-A pending stream entry can become idle enough for XREADGROUP CLAIM without any write, so such queues also have
-a timer. The leader also wakes its clients as soon as it proposes a change, which saves one commit round
-(`_serve_uncommitted`).
+Clients are woken when this node applies a change to their key. The leader wakes its clients earlier, when it
+proposes the change, which saves one commit round. Clients in XREADGROUP CLAIM are also woken by a timer,
+because a pending entry can become claimable without any write.
 
 The queues are not replicated, so waiting costs no log entries. Each node proposes pops only for its own
 connected clients. If several nodes compete for an element, the first pop in the log gets it.
@@ -34,7 +33,7 @@ _ATTEMPTS_MAX: Final = 256
 
 
 class Wanted(Protocol):
-    """The kind of data that a blocked client waits for at a key, such as the class `List` for BLPOP.
+    """The kind of data that a blocked client waits for at a key, such as a list element for BLPOP.
 
     Clients that wait for the same kind of data on the same key share a queue.
     """
@@ -65,7 +64,8 @@ class BlockedClient:
     ) -> None:
         """Create a blocked client. `wanted` pairs each key with the kind of data that it waits for.
 
-        `wake` is called when it may try to pop. `rest`, the other arguments, only count toward its memory.
+        `rest` has the request's non-key arguments, for memory accounting. `wake` is called when the client
+        may try to pop.
         """
         self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
         self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))

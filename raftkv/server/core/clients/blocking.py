@@ -166,7 +166,7 @@ async def _wait(
 
 
 def _hang_up(task: Task) -> Reply:
-    """Close a blocked client's half-closed connection, and return an empty reply."""
+    """Close the connection of a blocked client that has sent EOF. Return a reply of zero bytes."""
     task.session.close()
     return Encoded(b"")
 
@@ -185,10 +185,10 @@ async def _try_pop(task: Task, pop: BlockingPop, args: list[bytes]) -> Reply:
 
 
 async def _try_write(task: Task, args: list[bytes]) -> Reply:
-    """Submit a write that the leader runs only before a deadline, and return its reply. Retry if it is late.
+    """Submit a pop with a deadline, and return its reply. Retry if the leader rejects it as expired.
 
-    Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
-    A busy leader can also make a pop late, so the timeout doubles with each retry.
+    Without a deadline, a pop that was stuck in the network could take an element after its client gave up. A
+    busy leader can also miss the deadline, so the timeout doubles with each retry.
     """
     context = task.context
     session = task.session

@@ -97,9 +97,9 @@ class Client:
     def __init__(
         self, context: ServerContext, session: Session, write: Callable[[bytes | None], None]
     ) -> None:
-        """Create a client that sends its encoded replies with `write`, which is `Connection.write`.
+        """Set up request processing for `session`. `write` sends encoded replies to the socket.
 
-        `write` gets None if there is nothing to send, but the connection may have to pause or close.
+        `write(None)` sends nothing, but lets the connection check whether it must pause or close.
         """
         self._context = context
         self.session = session
@@ -145,11 +145,10 @@ class Client:
     # -- connection events ------------------------------------------------------------------
 
     def confirm_login(self) -> None:
-        """Block a new client until this follower has caught up, then recheck its automatic login.
+        """Verify a new client's automatic login (by TLS certificate or as `default`) against the latest ACL.
 
-        A client is logged in automatically by its TLS certificate, or if `default` has no password. If the
-        node cannot catch up now, the client proceeds, but is disconnected if its ACL user turns out to have
-        changed.
+        The client is blocked until this follower has caught up with the leader. If that is not possible now,
+        the client proceeds, but is disconnected later if its ACL user turns out to have changed.
         """
         may_be_revoked = self.session.is_authenticated and self._context.node.users.by_name
         if not self._can_catch_up():
@@ -160,7 +159,7 @@ class Client:
                 self._block(wait)
 
     async def _log_in_caught_up(self) -> Reply:
-        """Catch up with the leader's ACL, then redo a new client's login by certificate or as `default`."""
+        """Catch up with the leader, then repeat a new client's automatic login. Return a zero-byte reply."""
         await self._catch_up()
         # The login on connecting may have used stale users. `log_out` resets the session to the user of
         # its certificate, or to `default`, and leaves it authenticated only if that user needs no password
@@ -270,16 +269,15 @@ class Client:
 
     @property
     def predates_users(self) -> bool:
-        """True if the client connected before this new shard had received the ACL users from shard 1.
+        """True if the client connected while this node's newly added shard did not have the cluster's ACL.
 
-        Such a client was not authenticated against the real ACL. The flag is cleared by its first request
-        after the users arrive.
+        Becomes False at the client's first request after the ACL arrives.
         """
         return self._lookup.predates_users
 
     @property
     def is_changing_users(self) -> bool:
-        """True if the client is only waiting for the reply to an ACL or configuration change."""
+        """True if the client has submitted an ACL or configuration change, and is waiting for the result."""
         is_change = any(spec.traits & {"changes_users", "changes_config"} for spec, _ in self._task.requests)
         return is_change and self._task.is_writing
 
@@ -335,7 +333,7 @@ class Client:
     def _run_backlog(self) -> None:
         """Run the queued requests, a few at a time, until none is left or the client is blocked.
 
-        If the node's periodic tick is overdue, the remaining requests wait until after the tick.
+        If the node's periodic timer is overdue, the remaining requests wait until it has run.
         """
         queue = self.request_queue
         backlog = queue.backlog
@@ -401,7 +399,7 @@ class Client:
         """Return (command specs, requests) for the leading `requests` that can start together.
 
         There is one spec per request, or just one if all have the same command. If the first request is
-        invalid, or is queued after MULTI, it is answered here and both parts are empty.
+        invalid, or only has to be queued for EXEC, answer it and return two empty sequences.
         """
         queued = self.session.queued
         if queued and self._multi.maybe_queue(queued, requests[0]):
@@ -422,7 +420,8 @@ class Client:
     def _commands_of_batch(self, requests: list[list[bytes]]) -> Specs:
         """Return a spec for each of the leading `requests` that can start together, as one batch.
 
-        Raises CommandError if the first request is invalid or forbidden.
+        A batch is consecutive reads, consecutive single-key writes, or any one other request. Raises
+        CommandError if the first request is invalid or forbidden.
         """
         first = self._lookup.resolve(requests[0])
         is_standalone = self.session.is_standalone
@@ -477,8 +476,8 @@ class Client:
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
         """Start a batch of requests while CLIENT PAUSE, MONITOR or CLIENT TRACKING is active.
 
-        Return the number of requests started. `slice_count` exceeds `len(batch)` if more pipelined requests
-        follow the batch.
+        Return the number of requests started. `slice_count` is the number of requests that are ready to run,
+        including `batch`.
         """
         context = self._context
         session = self.session
@@ -580,9 +579,9 @@ class Client:
             self.resume()
 
     def _has_nothing_to_resume(self) -> bool:
-        """True if the client can be unblocked without the cost of calling `resume`.
+        """True if the client has no buffered input, no full output buffer, and no CLIENT TRACKING.
 
-        This requires an empty input buffer, an output buffer that is not full, and CLIENT TRACKING off.
+        Such a client can be unblocked without the cost of calling `resume`.
         """
         queue = self.request_queue
         has_input = queue.backlog or queue.unparsed or queue.parser.error
@@ -645,9 +644,9 @@ class Client:
     # -- local commands ---------------------------------------------------------------------
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Run a command that needs only this node (route LOCAL), unless it has to wait first.
+        """Run a command that does not go through Raft, such as PING, unless it has to wait first.
 
-        Return (1 if the command started or else 0, the condition to block the client on or None).
+        Return (1 if the command started or else 0, what the client must wait for or None).
         """
         session = self.session
         replies = self.replies
@@ -705,10 +704,10 @@ class Client:
         return None
 
     def _may_begin(self, spec: CommandSpec) -> bool:
-        """True if the node-local command `spec` may start now.
+        """True if `spec`, a command that does not go through Raft, may start now.
 
-        It may have to wait, for at most `leader_wait_ms`, until this node has current ACL users or, on a
-        Sentinel port, knows the master.
+        Some commands wait until this node's ACL is up to date, and some Sentinel commands wait until the
+        master is known. Neither wait lasts longer than `leader_wait_ms`.
         """
         sentinel = self.session.sentinel
         if sentinel is None:
@@ -728,7 +727,7 @@ class Client:
         return is_following and self._timer.since_ns is None
 
     def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if a follower should catch up before this request, because the ACL users may have changed.
+        """True if the request needs the latest ACL, so a follower should first catch up with the leader.
 
         False for HELLO without AUTH, and for a login of the default user while no users are stored.
         """

@@ -33,7 +33,7 @@ from raftkv.server.core.resp.replies import (
 
 
 class CompoundCommands:
-    """Starts one client's scripts, blocking commands, transactions and other compound commands.
+    """Starts one client's commands that need special routing, such as scripts, BLPOP and EXEC.
 
     It never blocks the client itself, but returns what the client has to wait for.
     """
@@ -105,7 +105,10 @@ class CompoundCommands:
         return lag or reply
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Start XREAD or XREADGROUP: as a `Task` if it has BLOCK, otherwise as a plain read or write."""
+        """Start XREAD or XREADGROUP: as a `Task` if it has BLOCK, otherwise as a plain read or write.
+
+        Return (number of requests started, what the client must wait for or None).
+        """
         try:
             read = parse_stream_read(args)
         except CommandError as refused:
@@ -120,7 +123,10 @@ class CompoundCommands:
         return self._router.write((spec,), [args], size_of([args]))
 
     def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> Started:
-        """Start a command such as SORT: as a write if it has a STORE option, else as the read `read_form`."""
+        """Start a command such as SORT: as a write if it has a STORE option, else as the read `read_form`.
+
+        Return (number of requests started, what the client must wait for or None).
+        """
         may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
             if self._replies.pending:  # in the write queue it would count as a write
@@ -133,7 +139,8 @@ class CompoundCommands:
     def _submit_scripts(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
         """Submit the first script call in `requests` as a write, batched with similar calls that follow it.
 
-        The batch ends at the first request with a different command name or argument count.
+        The batch ends at the first request with a different command name or argument count. Return (number of
+        requests started, what the client must wait for or None).
         """
         name = requests[0][0]
         args_count = len(requests[0])

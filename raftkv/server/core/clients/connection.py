@@ -336,8 +336,8 @@ class Connection(asyncio.Protocol):
     def is_drained(self) -> bool:
         """True if closing is safe, because the kernel has sent the replies to all started requests.
 
-        An HTTP connection counts as drained only if its command has not started. Otherwise it closes itself
-        after the response.
+        For an HTTP request, True only if its command has not started. Once the command starts, the connection
+        closes automatically after the response.
         """
         if self._transport is None or self.client.owes_replies:
             return False
@@ -398,7 +398,7 @@ class Connection(asyncio.Protocol):
     # -- flow control -----------------------------------------------------------------------
 
     def write(self, data: bytes | None) -> None:
-        """Write encoded replies to the socket. If the connection is closing and none are pending, close it.
+        """Write encoded replies to the socket. A connection that is closing is closed after its last reply.
 
         If `data` is None, only enforce the buffer limits, and pause, resume or close the connection.
         """
@@ -516,8 +516,8 @@ class Connection(asyncio.Protocol):
     def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
         """Request memory for more input from the node's budget, and pause reading until it is granted.
 
-        `held_bytes` is the memory that the client's requests already use. `missing_bytes` is how much of a
-        partly received request is known to be still to come.
+        `held_bytes` is the memory that the client's requests already use. `missing_bytes` is the minimum
+        needed to complete a partly received request.
         """
         needs_grant = held_bytes + missing_bytes > UNCOUNTED_BYTES_MAX
         is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < SMALL_BYTES_MAX)

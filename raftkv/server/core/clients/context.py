@@ -341,9 +341,9 @@ class ServerContext:
         return group.is_serving or (forwards and group.reads.keeps_up and self.other_leader() is not None)
 
     def maybe_change_availability(self) -> bool:
-        """Update `is_unavailable`: whether the node has been unable to serve requests for `leader_wait_ms`.
+        """Recompute `is_unavailable`, and return True if it changed.
 
-        Return True if the flag has changed.
+        The node counts as unavailable once it has been unable to serve requests for `leader_wait_ms`.
         """
         group = self.group
         was_unavailable = self.is_unavailable
@@ -364,7 +364,7 @@ class ServerContext:
     # -- scheduling -------------------------------------------------------------------------
 
     def is_overdue(self) -> bool:
-        """True if the node's periodic tick is overdue. Requests must then pause so that the tick can run."""
+        """True if clients have used up their time slice, and must pause so that the node's timers can run."""
         return self.clock.now_ns() > self._slice_end_ns
 
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
@@ -397,13 +397,13 @@ class ServerContext:
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
+        """The monotonic time at which `on_tick` must next run, to check or resume a waiting client."""
         if self._watched or self._deferred or self.budget.needs_ticks:
             return NOW_NS
         return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
-        """Resume blocked clients whose conditions now hold, then clients that yielded their time slice."""
+        """Resume the clients whose wait is over, then those that were paused to let other work run."""
         # A resumed client can disconnect others, so the loops check that each client is still there.
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:

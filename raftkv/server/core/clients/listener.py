@@ -233,7 +233,7 @@ class Clients:
                 context.budget.update(client_id)
 
     def _limit_reading(self) -> None:
-        """Stop reading from all clients until the node's next tick, if the tick is long overdue.
+        """Stop reading from all clients if the node's periodic timer is long overdue, until it has run.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
         this takes seconds, during which no waiting client resumes and closed connections hold their memory.
@@ -287,7 +287,7 @@ class Clients:
 
     @property
     def tick_due_ns(self) -> int:
-        """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
+        """The monotonic time at which `on_tick` must next run, to check or resume a waiting client."""
         return NOW_NS if self._paused else self.context.tick_due_ns
 
     def on_tick(self) -> None:
@@ -323,7 +323,7 @@ class Clients:
     def _on_availability(self) -> None:
         """Handle a change in node availability by mimicking a Redis server that restarts and loads its data.
 
-        When the node becomes unavailable, all standalone connections are closed so that clients behind
+        When the node becomes unavailable, all non-cluster connections are closed so that clients behind
         Sentinel or a proxy fail over to another node. New connections get -LOADING until the node recovers.
         """
         for connection in list(self._connections.values()):

@@ -160,10 +160,10 @@ class Lookup:
         return spec
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
-        """Return the spec of a request from a client that connected before this new shard had the ACL users.
+        """Return a request's command spec, for a client that connected before this shard had the ACL.
 
-        Until the users arrive from shard 1, only shard repair and commands that reveal no data are allowed.
-        All others raise CommandError with -LOADING.
+        Until a newly added shard receives the cluster's ACL, it allows only shard repair and commands that
+        reveal no data. Other commands raise CommandError with -LOADING.
         """
         if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` kept the connection open
             self.predates_users = False
@@ -202,10 +202,10 @@ def _check_while_subscribed(spec: CommandSpec) -> None:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a variant of `common_command` that also checks the ACL permissions of `user`.
+    """Return a function that looks up and authorizes a whole pipeline for `user` in one pass.
 
-    The returned function takes pipelined requests. It returns their spec if all use the same single-key
-    command and are allowed, or None if each request must be checked separately.
+    The function returns the command spec if all requests use the same single-key command and are allowed.
+    Otherwise it returns None, and each request must be checked separately.
     """
     # This duplicates the loop in `common_command`. Calling that and then collecting the keys costs 3 % of a
     # GET.

@@ -65,7 +65,7 @@ _TOO_LONG: Final = Error(
 
 @dataclass(slots=True)
 class _LateReplies:
-    """The replies that one EXEC still needs from other nodes, such as those to PUBLISH."""
+    """Counts the commands in one EXEC, such as PUBLISH, whose replies await results from other nodes."""
 
     missing_count: int = 0
     #: True once all commands have run, so the last of these replies must resume the task.
@@ -153,7 +153,7 @@ class Multi:
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
 
     def _needs_its_shard(self, spec: CommandSpec) -> bool:
-        """True for pub/sub commands in a sharded cluster, where shard channels need a slot check."""
+        """True if `spec` is a pub/sub command and the cluster is sharded, so hash slots must be checked."""
         return "pubsub" in spec.flags and self._context.executor.keyspace.ownership is not None
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
@@ -198,10 +198,10 @@ class Multi:
         )
 
     async def exec(self, queued: Queued) -> Reply:
-        """Run an EXEC that cannot be pipelined, and return its reply.
+        """Run an EXEC that takes several steps, for example after WATCH, and return its reply.
 
-        Check the permissions and the watched keys, run the data commands atomically, and finally run the
-        LOCAL commands. Raises CommandError for a redirect, a revoked permission or an outage.
+        The data commands run atomically. Commands that do not go through Raft, such as PUBLISH, run after
+        them. Raises CommandError for a redirect, a revoked permission or a cluster outage.
         """
         if self._needs_check(queued):
             for position in range(len(queued.requests)):
@@ -243,7 +243,8 @@ class Multi:
     def _read(self, watch: Watch | None, reads: Transaction | None, _keyspace: Keyspace) -> Reply:
         """Check the watched keys, then run the read-only transaction `reads` and return its replies.
 
-        Return the null array if a watched key has changed. Otherwise return None if `reads` is None.
+        Return the null array if a watched key has changed. If `reads` is None, only check the watched keys,
+        and return None if they are unchanged.
         """
         if watch and watch.is_broken:
             return NULL_ARRAY

@@ -36,7 +36,7 @@ class OtherShards(Protocol):
 
     @property
     def awaits_first_copy(self) -> bool:
-        """True in a new shard, until this node has stored the users and settings of shard 1."""
+        """True if this node is in a newly added shard and has not received the cluster's ACL and settings."""
 
     def redirect(self, session: Session, slot: int) -> Error | None:
         """Return MOVED if another shard serves a slot, or another error if the slot has no known owner.
@@ -53,11 +53,11 @@ class OtherShards(Protocol):
         """
 
     async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
-        """Change users or cluster settings on shard 1, and wait for all shards to apply the change.
+        """Run `command`, an ACL or cluster setting change, and wait for all shards to apply it.
 
-        Return (reply, lag error). The lag error is None unless a shard did not apply the change in time, in
-        which case the client should get this error instead of the reply.
-        Raises CommandError if the client's user loses permission to make the change.
+        Return (reply, error). `error` is None unless a shard did not apply the change in time, in which case
+        the client should get it instead of the reply. Raises CommandError if the client's user loses
+        permission to make the change.
         """
 
 

@@ -1,8 +1,8 @@
 """Delivers published messages to the subscribers of all nodes, at most once and without Raft.
 
-    PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
-              +--> one `Broadcast` per iteration --> every peer's deliveries; `PeerReceipt` returns counts
-                                                 --> the nodes of other shards; see `sharding.publisher`
+A message is queued, then copied to each local subscriber's `PushBuffer`, which batches socket writes. Once
+per event loop iteration, new messages are also sent to all peers, which reply with their receiver counts.
+`sharding.publisher` forwards them to other shards.
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
 message, because a node's view of its peers' subscribers may not include the latest subscriptions.
@@ -88,7 +88,7 @@ class Broadcast(msgspec.Struct, array_like=True, tag=1):
 
 
 class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
-    """A peer's response to the `Broadcast` with this `seq`: counts or channel names for each request."""
+    """A peer's results for the batch of PUBLISH and PUBSUB requests that has the sequence number `seq`."""
 
     seq: int
     tallies: list[Tally]
@@ -106,7 +106,7 @@ class _PendingBroadcast:
 
 @dataclass(slots=True)
 class _AwaitedReceipts:
-    """The broadcasts that one peer has not acknowledged yet."""
+    """The batches of PUBLISH and PUBSUB requests that one peer has not answered yet."""
 
     broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
     #: Number of ticks since the peer's last receipt.
@@ -115,7 +115,7 @@ class _AwaitedReceipts:
 
 @dataclass(slots=True)
 class _Postponed:
-    """A message from a committed log entry, queued until the event loop has time to publish it."""
+    """A pub/sub message from a committed write, such as a script, that is queued for publishing."""
 
     tick: int
     kind: TopicKind
@@ -141,7 +141,7 @@ class _Delivery:
 class PushBuffer:
     """Buffers pub/sub output for one client so that many messages share one socket write.
 
-    It holds messages, and the "late" replies to PUBLISH and PUBSUB, which have waited for other nodes.
+    It also buffers the PUBLISH and PUBSUB replies that had to wait for results from other nodes.
     """
 
     session: Session
@@ -172,9 +172,9 @@ class PushBuffer:
         return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
     def count_unread(self, size_bytes: int) -> int:
-        """Add `size_bytes` to the client's total of unread invalidations and MONITOR lines, and return it.
+        """Count `size_bytes` of invalidation or MONITOR output as unread, and return the client's total.
 
-        If the client's output buffer is not full, reset the total to 0 instead.
+        The total is reset to 0 if the client's output buffer is not full.
         """
         self.unread_bytes = self.unread_bytes + size_bytes if self.session.connection.is_output_full else 0
         return self.unread_bytes
@@ -397,8 +397,8 @@ class PubSub:
     def _pass_on(self, count: Reply | LateReply, later: LateReply) -> None:
         """Complete the pending PUBLISH reply `later` with `count`, the number of receivers.
 
-        If `count` is itself pending, this happens once it is known. It never happens before this method
-        returns, so the client has time to register its callback.
+        `count` may itself be a future. The reply is always completed asynchronously so that the caller can
+        register its callback first.
         """
 
         def give(reply: Reply) -> None:
@@ -430,7 +430,8 @@ class PubSub:
         return bool(late)
 
     def publish_events(self, messages: list[list[bytes]]) -> None:
-        """Send keyspace or Sentinel [channel, message] events to local subscribers. Peers send their own."""
+        """Publish keyspace or Sentinel events, as [channel, message] pairs, to this node's clients only."""
+        # Peers generate the events for their own subscribers.
         if not self.subscriptions.size_bytes:
             return
         if self._events_bytes > _QUEUE_BYTES_MAX:
@@ -467,10 +468,9 @@ class PubSub:
             self._used_ns += self._clock.now_ns() - begin_ns
 
     def _maybe_publish_event(self, tick: int) -> bool:
-        """Publish the oldest queued keyspace notification, and return True.
+        """Publish the oldest queued keyspace notification. Return False if none can be published now.
 
-        Return False if the delivery queue is full, or if no notification was queued at or before the time
-        `tick`, which is counted in calls to `on_tick`.
+        Notifications queued after the timer tick number `tick` are not eligible.
         """
         if not self._events or self._events[0][0] > tick or self._costs[_EVENT] > _ROUND_COST:
             return False
@@ -618,7 +618,7 @@ class PubSub:
         return Tally([count])
 
     def _deliver(self) -> None:
-        """Copy queued messages into their subscribers' buffers, doing a bounded amount of work per flush."""
+        """Copy queued messages into their subscribers' buffers. A large backlog takes several calls."""
         while self._deliveries and self._round_budget > 0:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()
@@ -780,7 +780,7 @@ class PubSub:
         return bool(self._awaited or self._events)
 
     def on_tick(self) -> None:
-        """Time out pub/sub broadcasts that a peer has not acknowledged, and probe it until it responds."""
+        """Time out pub/sub requests to unresponsive peers, and probe those peers until they respond."""
         self._ticks += 1
         for peer, awaited in list(self._awaited.items()):
             awaited.ticks += 1

@@ -1,7 +1,7 @@
 """Encodes one client's replies and puts them in request order.
 
 Each request gets a sequence number (seq) when it starts. Replies may become known in any order. They are sent
-together, up to the first request that has no reply yet:
+together, up to the first request that has no reply yet (marked `?`):
 
     seq       0   1   2   3   4   5   6   7
               sent    |ready| ?  |waiting| ?
@@ -10,7 +10,7 @@ together, up to the first request that has no reply yet:
 
 Invariants: every reply is sent once, in order, and is held back only while an earlier reply is missing.
 
-Standalone clients assume that any error means "not executed", and only fail over when the connection drops.
+Non-cluster clients assume that any error means "not executed", and only fail over when the connection drops.
 During a cluster outage, they therefore get no error: the connection is closed after the earlier replies.
 """
 
@@ -96,7 +96,7 @@ class ReplyQueue:
         return first
 
     def release(self, count: int) -> None:
-        """Release the last `count` reserved sequence numbers, because their requests will be retried."""
+        """Undo the last `count` reservations in the reply order, because those requests will be retried."""
         self._reserved -= count
 
     @property
@@ -112,8 +112,8 @@ class ReplyQueue:
     def answer(self, reply: Reply) -> None:
         """Queue `reply` after the replies to all earlier requests, for a request that completed immediately.
 
-        On the standalone port, an error that reports a cluster outage is not sent. The connection is closed
-        instead, and no later request starts.
+        If `reply` reports a cluster outage to a non-cluster client, close the connection instead so that the
+        client fails over.
         """
         if type(reply) is Error and reply.is_outage and self._session.hides_outages:
             self.cut_at(self.next_seq)

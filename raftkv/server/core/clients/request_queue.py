@@ -151,7 +151,7 @@ class RequestQueue:
             self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 
     def count_also(self, size_bytes: int) -> None:
-        """Add `size_bytes` to the running request's memory usage, as for the commands that an EXEC runs."""
+        """Count `size_bytes` more memory for the running request, such as the queued commands of an EXEC."""
         self._parsed_memory_bytes += size_bytes
 
     def put_back(self, requests: list[list[bytes]]) -> None:
@@ -163,7 +163,10 @@ class RequestQueue:
         self.parser.set_limits(self._context.parser_limits)
 
     def change_parser(self, *, is_locked: bool) -> None:
-        """Replace the parser after a login, or a logout if `is_locked`. Any partial request is kept."""
+        """Switch the parser's size limits after a login or logout, keeping any partly received request.
+
+        `is_locked` is True if the client is now unauthenticated.
+        """
         former = self.parser
         self.parser = self._make_parser(is_locked)
         self.parser.take_over(former)

@@ -51,7 +51,7 @@ class ClusterTimer:
         self.since_ns = None
 
     def expire(self) -> None:
-        """Force a timeout so that requests pipelined after a failed request do not wait again."""
+        """Mark the wait for a leader or queue space as expired so that the rest of a pipeline fails fast."""
         self.since_ns = -(1 << 62)
 
     def has_waited(self, limit_ms: int) -> bool:
@@ -158,7 +158,7 @@ class Router:
         return self._submit(specs[: len(requests)], requests, size_bytes)
 
     def _maybe_make_space(self, size_bytes: int) -> bool:
-        """Return True if reads or a PUBLISH of this size can join the write queue now."""
+        """True if `size_bytes` of pipelined reads or PUBLISH can be queued behind the client's writes now."""
         context = self._context
         has_space = size_bytes <= context.long_bytes and self._writes.maybe_make_space(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
@@ -168,6 +168,7 @@ class Router:
         """Reject the read `requests`, which this node cannot serve, with the error `reason`.
 
         If this node is a follower, and only the leader may answer the reads, redirect the client instead.
+        Return (number of requests answered, what the client must wait for or None).
         """
         if not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
             return self._redirect(requests)
@@ -259,7 +260,7 @@ class Router:
         return not self._replies.pending or self._writes.maybe_make_space(for_pipeline=True)
 
     def _maybe_make_tight_space(self, size_bytes: int) -> bool:
-        """Return True if writes of this size may join the write queue while memory is tight.
+        """Return True if writes of this size may join the write queue while the node is low on client memory.
 
         Large writes and pipelines wait until the queue is short, which limits their copies in memory and
         keeps latency low for small requests. The wait is bounded, as small writes alone may fill the queue.

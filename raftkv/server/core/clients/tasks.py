@@ -10,7 +10,7 @@ It starts when all earlier requests of its client are answered, and the client i
 the connection is closed, so is the coroutine. `Task` drives it with `send`, without asyncio, so simulations
 stay deterministic. A task therefore can't await an asyncio future.
 
-A LOCAL handler that is `async` becomes a task at its first wait. It usually needs only `wait_until`:
+An `async` command handler becomes a task when it first waits. It usually needs only `wait_until`:
 
     async def on_save(engine: Engine, session: Session, args: list[bytes]) -> Reply:
         try:
@@ -79,8 +79,8 @@ async def wait_until(
 async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], timeout_ms: int) -> _Result:
     """Call `begin` with a callback, and block the client until the callback gets a result. Return the result.
 
-    The result must not be None. Raises TimeoutError after `timeout_ms` (0: never), CLIENT UNBLOCK or EOF, and
-    inside a transaction. Raises CommandError after CLIENT UNBLOCK with ERROR.
+    The result must not be None. Raises TimeoutError if `timeout_ms` (0: no limit), CLIENT UNBLOCK or EOF ends
+    the wait, or if called inside a transaction. Raises CommandError after CLIENT UNBLOCK with ERROR.
     """
     task = await current_task()
     result: _Result | None = None
@@ -112,10 +112,10 @@ class Task:
         on_step: Callable[[Wait | None], None],
         is_confirmed: Callable[[], bool],
     ) -> None:
-        """Create a client's task driver. `answer` is called with the reply when a task ends.
+        """Prepare to run a client's multi-step requests as coroutines. `answer` receives each reply.
 
-        `on_step` is called after each `resume`: with the task's next `Wait`, or with None if it has ended.
-        `is_confirmed` returns True if a read can reuse the leadership check of an earlier pipelined read.
+        After each `resume`, `on_step` is called with what the coroutine now waits for, or with None if it has
+        finished. `is_confirmed` returns True if a read can reuse an earlier read's leadership check.
         """
         self.context = context
         self.session = session
@@ -139,7 +139,7 @@ class Task:
     def start(
         self, work: Work, requests: Sequence[tuple[CommandSpec, list[bytes]]], *, is_popping: bool = False
     ) -> Wait | None:
-        """Run the coroutine `work` until it suspends. Return its `Wait`, or None if it has finished.
+        """Run the coroutine `work` until it suspends. Return what it waits for, or None if it finished.
 
         `requests` are the requests that `work` runs, which are rechecked if the user's permissions change.
         `is_popping` is True for blocking commands such as BLPOP.
@@ -153,7 +153,7 @@ class Task:
         return self._advance(work, None)
 
     async def _redirected(self, work: Work) -> Reply:
-        """Await `work`, and return its reply. A rejection for another shard's slot is turned into MOVED."""
+        """Await the coroutine `work`, and return its reply, or MOVED if another shard owns its keys."""
         try:
             reply = await work
         except CommandError as refused:
@@ -181,9 +181,9 @@ class Task:
         return None
 
     def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """From now on, recheck only the request `args` if the user's permissions change during the task.
+        """Limit the task's further ACL checks to the request `args`.
 
-        EXEC calls this before each node-local command, because the other commands have already run.
+        EXEC uses this so that a permission change cannot fail commands that have already run.
         """
         self.requests = [(spec, args)]
 
@@ -251,11 +251,10 @@ class Task:
             await self.wait_for_tick()
 
     async def submit(self, command: list[bytes], *, wait_ms_min: int = 0) -> Reply:
-        """Propose or forward a write, and return its reply.
+        """Submit a write to the leader, and return its reply.
 
-        The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
-
-        Raises CommandError if the user has lost a permission that the task needs.
+        The timeout is the larger of `request_timeout_ms` and `wait_ms_min`. Raises CommandError if the user
+        has lost a permission that the task needs.
         """
         context = self.context
         size_bytes = size_of([command])
@@ -316,17 +315,17 @@ class Task:
         return results[0]
 
     async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
-        """Wait for the outcome of a write in another shard, by polling `is_known` on every tick."""
+        """Wait for a write in another shard to finish, by polling `is_known` until it returns True."""
         self.is_writing = True
         while not is_known():
             await self.wait_for_tick()
         self.is_writing = False
 
     async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str:
-        """Retry `attempt` once per tick while it returns a string, the reason why it had no effect.
+        """Call `attempt` periodically until it succeeds or `leader_wait_ms` passes. Return its last result.
 
-        Return the first other result, or the last reason after `leader_wait_ms`. Raises CommandError if the
-        user loses a permission meanwhile.
+        `attempt` asks for a retry by returning a string that says why it had no effect. Raises CommandError
+        if the user loses a permission meanwhile.
         """
         while True:
             result = await attempt()
@@ -360,9 +359,9 @@ class Task:
     ) -> _Result:
         """Block the client until `poll` returns a result other than None, and return the result.
 
-        `poll` is called immediately, and again whenever `trigger` fires. Raises TimeoutError after
-        `timeout_ms` (0: never), CLIENT UNBLOCK or EOF, and inside a transaction. Raises CommandError after
-        CLIENT UNBLOCK with ERROR.
+        `poll` is called immediately, and again whenever `trigger` fires. Raises TimeoutError if `timeout_ms`
+        (0: no limit), CLIENT UNBLOCK or EOF ends the wait, or if called inside a transaction. Raises
+        CommandError after CLIENT UNBLOCK with ERROR.
         """
         if not self._may_block:
             raise TimeoutError

@@ -34,7 +34,7 @@ BLOCKED: Final = BlockedReason.BLOCKED
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Wait:
-    """A request to block a `Client`, with the reason and the condition for resuming. Tasks can await it."""
+    """What a blocked client waits for: a reason, and an optional condition to poll. It is awaitable."""
 
     reason: BlockedReason
     #: The client resumes at the first tick at which this returns True. None if an event resumes it.
@@ -90,7 +90,7 @@ class BlockingCommands:
     """
 
     def __init__(self, clock: Clock, match_indexes: Callable[[], list[int]]) -> None:
-        """Create the registry. `match_indexes` returns each replica's last log index, or [] if unknown."""
+        """Track blocked clients. `match_indexes` returns each replica's last log index, or [] if unknown."""
         self._clock = clock
         self._match_indexes = match_indexes
         self._waiting: dict[int, _Waiting] = {}

@@ -135,7 +135,8 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
 def _unknown_users(session: Session) -> Error:
     """Return the error for credentials that this node cannot verify because its user list may be incomplete.
 
-    The message includes the node's catch-up phase, so `raftkv status` can show it without authenticating.
+    The message includes the node's progress in catching up with the leader so that `raftkv status` can show
+    it without authenticating.
     """
     phase = session.node.catch_up_phase
     return loading(f"this node is catching up ({phase}) and cannot verify credentials yet")

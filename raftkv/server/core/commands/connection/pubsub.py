@@ -118,7 +118,7 @@ def _query(
 ) -> Reply | LateReply:
     """Run a PUBSUB subcommand that lists channels or counts subscribers. `shape` formats the result.
 
-    On the standalone port the query covers the whole Raft group, so the reply may be deferred. A script
+    For a non-cluster client, the query covers the whole Raft group, so the reply may be deferred. A script
     cannot wait, so it uses the subscriptions that the other nodes last reported.
     """
     if session.is_script and session.is_standalone:
@@ -148,7 +148,7 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
 def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
     """PUBSUB NUMPAT: count the distinct patterns that clients subscribe to.
 
-    On the standalone port the count covers the whole Raft group.
+    The count covers this node in cluster mode, and the whole Raft group otherwise.
     """
     if not session.is_standalone:
         return len(session.node.pubsub.subscriptions.topics[PATTERN])

@@ -206,7 +206,7 @@ class _FieldOperation:
     overflow: bytes
 
     def run(self, string: StringValue) -> tuple[int | None, int]:
-        """Compute the operation without changing `string`.
+        """Evaluate this BITFIELD operation without changing `string`.
 
         Return the operation's reply, and a mask of the field's bits that the caller must invert to apply it.
         """

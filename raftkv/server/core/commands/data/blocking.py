@@ -1,4 +1,4 @@
-"""The blocking pops, such as BLPOP. Handlers never block: `clients.blocked_keys` decides when they run."""
+"""Handlers for blocking pops such as BLPOP. Each tries once; `clients.blocked_keys` does the waiting."""
 
 from __future__ import annotations
 

@@ -253,7 +253,7 @@ class _GeoSearch:
         return matches
 
     def _candidates(self) -> Iterator[list[bytes]]:
-        """Yield the sorted set's entries in the geohash cells that cover the area, page by page."""
+        """Yield batches of encoded sorted set entries from the geohash cells that cover the search area."""
         members = self.members
         for low, high in self.area.score_ranges():
             first = members.rank_of(float(low))

@@ -1,7 +1,7 @@
 """Hash field expiry commands: HEXPIRE, HPERSIST, HTTL and their variants, HGETEX and HSETEX.
 
-They follow Redis 8.8, and also accept two Valkey 9.1 extensions: NX and XX in HSETEX, and XX combined with
-GT or LT. The handlers report their own keyspace events, which depend on what happened to the fields.
+They follow Redis 8.8, and also accept two Valkey 9.1 extensions: NX and XX in HSETEX, and XX combined with GT
+or LT. The handlers emit keyspace notifications themselves, because the event depends on the outcome.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """PFADD, PFCOUNT and PFMERGE, which estimate the number of distinct elements with a HyperLogLog.
 
 An element's hash selects one of 16384 registers and determines a rank. Each register keeps the highest rank
-so far. The value is a string in the Redis format, so GET and SET can copy it between raftkv and Redis:
+so far. The value is a string in the Redis format, so GET and SET can copy it between raftkv and Redis. It
+consists of "HYLL", an encoding byte (0: dense, 1: sparse), 3 unused bytes, the cached estimate (8 bytes,
+little-endian, top bit set if stale), and the registers.
 
-    "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
-
-Dense registers take 6 bits each, starting at the lowest bit. Sparse ones are a sequence of runs:
+Dense registers take 6 bits each, starting at the lowest bit. Sparse registers are run-length encoded with
+these bit patterns:
 
     00nnnnnn            n + 1 registers are 0
     01nnnnnn nnnnnnnn   the same, for long runs
@@ -181,9 +182,9 @@ class _Sketch:
     def _find(self, register: int) -> tuple[int, int]:
         """Find the run of equal registers that contains `register` in the sparse encoding.
 
-        Return (the run's byte offset, its first register). The same pair for the preceding run is saved in
-        `_finger`, where the next search or merge starts.
+        Return (the run's byte offset, its first register).
         """
+        # Leave `_finger` at the preceding run, where the next search or merge starts.
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
         position, first = self._finger

@@ -212,8 +212,7 @@ def on_refcount(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_idletime(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """OBJECT IDLETIME: return the seconds since this node last accessed the key or loaded it from disk.
 
-    A read counts as an access only on the node that serves it. A write also resets the idle time on
-    followers, because they have to load the key again.
+    A read counts as an access only on the node that serves it. A write counts on all nodes.
     """
     record = keyspace.peek(args[2])
     return None if record is None else max(0, keyspace.clock_ms - record.used_ms) // 1000
@@ -236,7 +235,8 @@ _SELECT_IN_CLUSTER: Final = Error("ERR SELECT is not allowed in cluster mode")
 def read_database(text: bytes, *, is_standalone: bool = True) -> int:
     """Parse a database number, as in SELECT.
 
-    Raises CommandError if there is no such database. Without `is_standalone`, only database 0 exists.
+    Raises CommandError if there is no such database. In cluster mode (not `is_standalone`), only database 0
+    exists.
     """
     number = integer_of(text)
     if not _INT32_MIN <= number <= _INT32_MAX:

@@ -162,7 +162,10 @@ class _Table:
             yield
 
     def _find(self, byte: int) -> Generator[None, None, list[int]]:
-        """Return one bit mask per chunk of the longer LCS input, marking the positions that hold `byte`."""
+        """Return one bit mask per chunk of the longer LCS input, marking the positions that hold `byte`.
+
+        This generator yields so that other commands can run.
+        """
         is_byte = b"0" * byte + b"1" + b"0" * (255 - byte)
         found: list[int] = []
         for begin in range(0, len(self._columns), self._chunk_bits):
@@ -172,7 +175,10 @@ class _Table:
         return found
 
     def walk_back(self) -> Generator[None, None, list[_CommonPart]]:
-        """Backtrack through the filled table. Return the contiguous parts of the LCS, in reverse order."""
+        """Backtrack through the filled table. Return the contiguous parts of the LCS, in reverse order.
+
+        This generator yields so that other commands can run.
+        """
         matches: list[_CommonPart] = []
         column = len(self._columns)
         for index in range(len(self._rows) - 1, -1, -1):
@@ -195,6 +201,7 @@ class _Table:
         """Backtrack leftwards from `column` in one row of the LCS table.
 
         Return the column at which the path continues in the previous row, or 0 if it reaches the left edge.
+        This generator yields so that other commands can run.
         """
         first = row * self._chunk_count
         pos, bits = divmod(column, self._chunk_bits)

@@ -4,7 +4,7 @@ The reply is stored under `key` in the same log entry as the write, so either bo
 neither does. A retry finds this record and returns the stored reply. The record is an ordinary string with an
 expiry:
 
-    ONCE_MARK | command digest 16 | RESP2 reply size 4 | RESP2 reply | RESP3 reply
+    magic prefix | command digest (16 bytes) | RESP2 reply size (4 bytes) | RESP2 reply | RESP3 reply
 
 The last field is empty if both replies are equal.
 """
@@ -111,8 +111,9 @@ def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
 def _is_one_reply(data: bytes) -> bool:
     """True if `data` is exactly one complete RESP reply.
 
-    ONCE checks a saved reply before sending it, because clients can overwrite the key that stores it. If a
-    forged value held two replies, the recipient would take the second as the reply to its next request.
+    A reply that was saved for an idempotent retry (ONCE) must be checked, because clients can overwrite the
+    key that stores it. If a forged value held two replies, the recipient would take the second as the reply
+    to its next request.
     """
     pos = 0
     missing_count = 1

@@ -89,8 +89,8 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     """valkey CLUSTERSCAN: a SCAN across all shards, or of one slot.
 
-    One reply ends before the first slot that this shard does not serve. The returned cursor contains a hash
-    tag of that slot, so the client sends its next request to the right shard.
+    The scan stops at the first slot that this shard does not serve. The returned cursor contains a hash tag
+    for that slot, so the client sends its next request to the right shard.
     """
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
     if args[1] == b"0":

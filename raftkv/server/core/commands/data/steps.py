@@ -62,10 +62,10 @@ NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
 def in_steps(keyspace: Keyspace, steps: Steps) -> Reply | Sliced:
-    """Start the read generator `steps`. Return its reply if it needs under `WORK_PER_STEP` units of work.
+    """Run `steps`, the generator of a read command, and return its reply if it finishes quickly.
 
     Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. CommandError
-    and WrongType propagate until the read first pauses. After that, they become the reply.
+    and WrongType propagate from this call, but become the reply if the `Sliced` encounters them later.
     """
     try:
         _step(keyspace, steps)
@@ -94,7 +94,7 @@ def _continue_read(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], byt
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
-    """Advance the read generator `steps` until it has done `WORK_PER_STEP` units of work.
+    """Advance `steps`, the generator of a read command, until it is time to let other commands run.
 
     Raises StopIteration, whose value is the reply, if the read ends first.
     """
@@ -120,16 +120,13 @@ def read_pages(
 
 
 class ReplyBuilder:
-    """Collects the items of a reply or of an intermediate result, and enforces the limit on their memory."""
+    """Collects the items of a reply or intermediate result, and fails if they use too much memory."""
 
     __slots__ = ("_is_write", "_item_bytes", "_keyspace", "items", "size_bytes")
 
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
-        """Create an empty reply builder.
-
-        An item's memory usage is estimated as its length plus `item_bytes` of overhead. Write commands cap
-        the overhead at `HELD_ITEM_BYTES`, because their memory limit already includes a safety margin.
-        """
+        """Start an empty list of items, each counted as its length plus up to `item_bytes` of overhead."""
+        # Writes count less overhead, because their memory limit already includes a safety margin.
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
         self._item_bytes = min(item_bytes, HELD_ITEM_BYTES) if self._is_write else item_bytes
@@ -170,16 +167,16 @@ class ReplyBuilder:
 class PartialReply:
     """The size budget of a paginated reply, as in SCAN or XREAD.
 
-    Items that do not fit are left for the next request. An error would block the client permanently, because
-    every retry would hit the same data. The first item always fits, so each request makes progress.
+    Items that do not fit are left for the next request, because an error would recur on every retry. The
+    first item always fits, so each request makes progress.
     """
 
     __slots__ = ("_bytes_max", "_size_bytes")
 
     def __init__(self, keyspace: Keyspace, share: float = 0.25) -> None:
-        """Create a budget of `share` times the reply size limit.
+        """Limit one reply to the fraction `share` of the maximum reply size.
 
-        The rest is left for other commands in the same transaction or script.
+        This leaves space for the replies to other commands in the same transaction or script.
         """
         self._bytes_max = share * min(keyspace.reply_bytes_max, keyspace.rows.available_bytes)
         self._size_bytes = 0
@@ -192,7 +189,7 @@ class PartialReply:
         self._size_bytes += sum(map(len, items)) + HELD_ITEM_BYTES * len(items)
 
     def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
-        """Add the size of `items` plus `extra_bytes` to the reply's size, or return False if too large."""
+        """If `items` and `extra_bytes` more fit in the reply, count their size and return True."""
         size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
         if fits := self.has_space(size_bytes):
             self._size_bytes += size_bytes

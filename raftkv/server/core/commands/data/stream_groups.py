@@ -263,7 +263,8 @@ class EntriesForGroup:
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
     """Open the streams of an XREAD request. Return each stream with the id after which reading starts.
 
-    Raises WrongType, CommandError for an invalid id, and CommandError or TooLarge for too many streams.
+    Raises WrongType if a key is not a stream, CommandError if an id is invalid, and CommandError or TooLarge
+    if there are too many streams.
     """
     ReplyBuilder(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
     opened = []
