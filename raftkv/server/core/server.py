@@ -64,7 +64,7 @@ class Features:
 class CoreServer:
     """The core Redis server: an `Engine` that replicates the data, plus the client connections.
 
-    Command handlers access it through the `NodeView` interface, which documents those methods.
+    It implements `NodeView`, the interface through which command handlers access the server.
     """
 
     def __init__(

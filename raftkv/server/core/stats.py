@@ -166,7 +166,7 @@ class Timing:
     def cumulated(self) -> Iterator[tuple[int, int]]:
         """Yield (upper bound in microseconds, cumulative count) pairs (redis LATENCY HISTOGRAM).
 
-        The bounds are 1, 2, 4, 8, 16, 32, 65 and so on. Empty buckets are omitted.
+        The bounds start at 1024 ns and double, rounded down to microseconds. Empty buckets are omitted.
         """
         limit_ns = 1024
         reached = 0

@@ -1,14 +1,14 @@
 """Records the execution times of commands, for SLOWLOG, LATENCY and INFO.
 
-Commands are timed where they run, and slow ones are reported. Updating a histogram costs about as much
-as a GET, so the histograms of INFO and LATENCY HISTOGRAM get a sample: the commands of one tick in a hundred.
-For writes they show the time until the reply instead, which `executor.write_times` measures.
+Commands are timed where they run, and slow ones are reported. Updating a histogram costs about as much as a
+GET, so the histograms of INFO and LATENCY HISTOGRAM only sample commands, during 1% of the time. For writes
+they show the time until the reply instead, which `executor.write_times` measures.
 
-There are three exceptions, unless the slow log's threshold is below a millisecond:
+Unless the slow log's threshold is below a millisecond, some commands are not timed individually:
 
 * Reads that run in bulk, such as many GETs, are recorded once, with their average time.
-* Writes that run in bulk are not timed individually. Only the time until their reply is recorded.
-* Commands with the "fast" flag that a script calls only count as part of the script, except in samples.
+* For writes that run in bulk, only the time until their reply is recorded.
+* Commands with the "fast" flag that a script calls count as part of the script, except while sampling.
 
 Node-local commands that a script calls, such as INFO, always count as part of the script.
 """
@@ -55,7 +55,7 @@ class Stopwatch:
         self._set_sampling(self.times_each)
 
     def on_tick(self) -> None:
-        """Count a timer tick. Command durations are sampled for the histograms during one tick in 100.
+        """Turn the sampling of command durations on for one timer tick in 100, and off for the rest.
 
         With a slow log threshold below 1 ms, sampling is always on.
         """
@@ -99,9 +99,9 @@ class Stopwatch:
         duration_ns: int,
         session: Session | None,
     ) -> SlicedWork:
-        """Run an incremental read, add its run time to `duration_ns`, and record the total.
+        """Wrap the generator `work`, an incremental read, to record its execution time when it finishes.
 
-        Pauses in which other clients run are not counted.
+        Yields and returns whatever `work` does. `duration_ns` is the time already spent. Pauses do not count.
         """
         while True:
             began_ns = self.now_ns()

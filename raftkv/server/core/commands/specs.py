@@ -163,10 +163,9 @@ def unsupported(
 
 
 def flagged_local(spec: CommandSpec, flag: str) -> CommandSpec:
-    """Return a copy of `spec` that reports `flag` ("write" or "readonly") but runs on the receiving node.
+    """Return a copy of `spec` that shows `flag` ("write" or "readonly") in COMMAND, but bypasses Raft.
 
-    These flags normally make a command run as a Raft write or read. Commands such as LOLWUT have one in
-    Redis, but access no data.
+    This is for commands such as LOLWUT, which have that flag in Redis although they access no data.
     """
     return replace(spec, flags=spec.flags | {flag}, is_local=True)
 

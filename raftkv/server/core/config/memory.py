@@ -31,7 +31,7 @@ SMALLEST_NODE: Final = "smallest-node"
 class SmallestNode:
     """The node with the least memory, which limits the size of values for the whole cluster.
 
-    It is recorded among the replicated settings as long as the nodes have different amounts of memory.
+    The replicated settings hold this record only while the nodes have different amounts of memory.
     """
 
     memory: int
@@ -82,9 +82,9 @@ def node_sizes(memory: int) -> dict[str, int]:
 def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     """Return the cluster-wide size limits of values, commands and scripts, by field name in `ServerConfig`.
 
-    `smallest_memory` is the memory of the smallest node, in bytes. `wanted_bulk_bytes` is the configured
-    `bulk_bytes_max`, which is capped at what that node can handle. A `Derived` instance means "not
-    configured", and selects a default based on `smallest_memory`.
+    `smallest_memory` is the memory of the smallest node, in bytes. `wanted_bulk_bytes` is the requested
+    maximum value size, which is capped to fit that node. If it is only a default (an instance of `Derived`),
+    it is recomputed from `smallest_memory`.
     """
     largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
     usual_bytes = min(smallest_memory // 32, largest_bytes, 256 * _MB) // _MB * _MB
@@ -110,7 +110,7 @@ def default_memory(nodes_count: int = 1) -> int:
 
 
 def available_memory(root: Path, machine_bytes: int) -> int:
-    """Return the lowest cgroup memory limit of this process in bytes, or else half of `machine_bytes`.
+    """Return this process's cgroup memory limit in bytes, or half of `machine_bytes` if it has none.
 
     `root` is the directory that contains /proc and /sys.
     """

@@ -395,7 +395,7 @@ def is_storable(name: str) -> bool:
 
 
 def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
-    """Parse the alternating names and values of a CONFIG SET into values by field name in `ServerConfig`.
+    """Parse the alternating names and values of a CONFIG SET into {`ServerConfig` field name: value}.
 
     A percentage, as for `maxmemory-clients`, is relative to `memory_bytes`. Raises SettingRefused for an
     invalid name or value. Like Redis, this checks all names before any value.
@@ -431,8 +431,8 @@ def _check_name(given: str) -> None:
 def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
     """Parse one CONFIG SET parameter, and return {`ServerConfig` field name: new value}.
 
-    `name` must exist. The result is empty for a parameter that is fixed or has no effect. A percentage is
-    relative to `memory_bytes`. Raises SettingRefused if `value` is invalid.
+    `name` must be a known parameter. The result is empty for a parameter that is fixed or has no effect. A
+    percentage is relative to `memory_bytes`. Raises SettingRefused if `value` is invalid.
     """
     if _tuning_name(name):
         _tuning_value(name, value)
@@ -478,7 +478,7 @@ def _tuning_name(given: str) -> str:
 
 
 def _tuning_value(given: str, value: str) -> str:
-    """Check `value` for the Redis parameter `given`, which has no effect here (see `TUNING`).
+    """Validate `value` for the Redis parameter named `given`, which raftkv accepts but ignores.
 
     Return the value as CONFIG GET shows it. Raises SettingRefused if it is invalid.
     """
@@ -518,7 +518,7 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
 
 
 def _output_limits(value: str) -> dict[str, object]:
-    """Parse a `client-output-buffer-limit` value into values by field name in `ServerConfig`.
+    """Parse a `client-output-buffer-limit` value, and return {`ServerConfig` field name: limit}.
 
     `value` has groups of `<class> <hard> <soft> <seconds>`. Classes other than `normal` are validated but
     ignored. Raises SettingRefused if the value is invalid.

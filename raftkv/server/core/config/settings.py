@@ -398,7 +398,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def first_shard_addresses(self) -> list[tuple[str, int]]:
-        """The hosts and peer ports in `first_shard`. Raises ValueError if an address is invalid."""
+        """The configured (host, peer port) of the nodes in shard 1. Raises ValueError if one is invalid."""
         addresses = map(parse_address, self.first_shard.replace(",", " ").split())
         return [(host, peer_port) for host, _, peer_port in addresses]
 

@@ -32,7 +32,7 @@ _INT_END: Final = 1 << 63
 
 
 def pack_replies(replies: list[Reply], protocol: int, *, is_nested: bool = False) -> list[Any]:
-    """Convert replies to the MessagePack values that a log entry carries to the client's node.
+    """Convert replies to MessagePack values so that a log entry can carry them back to a follower.
 
     `protocol` is the client's RESP version. `is_nested` is True for the items of an array reply.
     """

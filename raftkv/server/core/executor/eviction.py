@@ -6,8 +6,8 @@ the space that they need, and background cleanup evicts the rest incrementally.
 
 Like Redis, this samples keys, and keeps the best candidates in a pool (redis evictionPoolPopulate). The
 samples are consecutive rows, because a scan costs much less than random reads. This is random enough: keys
-are ordered by slot and hash. The pool supplies candidates while the scan passes many hot keys that share a
-hash tag.
+are ordered by slot and hash. If the scan reaches many adjacent hot keys, as with a shared hash tag, the pool
+still holds better candidates.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Eviction:
     def make_space(self) -> bool:
         """Evict a bounded number of keys if the data exceeds `maxmemory`. Call this between commands.
 
-        Return False if the data is too large and no more keys can be evicted.
+        Return False if the data still exceeds `maxmemory` and no more keys can be evicted.
 
         As in Redis, commands get no -OOM while there are keys to evict, even if the data exceeds the limit.
         """
@@ -164,7 +164,10 @@ class Eviction:
         keyspace.enter(rules)
 
     def _maybe_evict(self, row_key: bytes, sampled_rank: _Rank) -> None:
-        """Evict the key at `row_key`, unless it is now a worse candidate than it was at `sampled_rank`."""
+        """Evict the sampled key at `row_key`, unless it has become a worse candidate, as by being read.
+
+        `sampled_rank` is the key's eviction priority when it was sampled. Lower ranks are evicted first.
+        """
         keyspace = self._keyspace
         if self._is_hidden(row_key):
             return
@@ -251,7 +254,7 @@ class Eviction:
         self._rows_count = rows_count
 
     def _key_row_of(self, expires_row_key: bytes) -> tuple[bytes, bytes]:
-        """Look up the key that an expiry index row refers to, and return (row key, content) of its row."""
+        """Return the RocksDB (key, value) of the Redis key that an entry in the expiry index points to."""
         _, physical_db, key = layout.expiry_of(expires_row_key)
         row_key = layout.key_row(physical_db, key)
         row = self._keyspace.rows.get(row_key)

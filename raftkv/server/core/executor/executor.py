@@ -11,9 +11,9 @@ that have applied the same entries are byte-identical.
 
 Invariants:
 * No result computed on the uncommitted state (reply, error, event, message or permission change) leaves the
-  node before its entry is stored. `maybe_discard_entry` applies only while both states are equal.
-* The uncommitted state, and everything derived from it, is valid for one term. If the expiration scan
-  position outlived it, keys that a lost entry had removed would never expire.
+  node before its entry is stored. An entry without effect may be skipped only while both states are equal.
+* The uncommitted state, and everything derived from it, is valid for one term. Otherwise, the scan for
+  expired keys could skip keys whose deletion was lost in a leader change.
 """
 
 from __future__ import annotations
@@ -346,8 +346,7 @@ class Executor:
     def maybe_discard_entry(self, changes: Changes) -> bool:
         """Discard the log entry that was just built if it has no effect. Return True if it was discarded.
 
-        An entry without changes is still kept while cleanup is pending, such as the deletion of expired
-        keys.
+        While background cleanup is pending, the entry is always kept, because its timestamp may expire keys.
         """
         # While expired data remains, even the entry's timestamp is an effect. A script may have seen a key
         # as expired without deleting it, and the key would reappear under a leader whose clock is behind.
@@ -362,7 +361,7 @@ class Executor:
         return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
-        """Return (database, key) for each watched or blocked-on key that the log entry just built has set."""
+        """Return the keys, as (database, key), that the new log entry sets and clients watch or block on."""
         layer = self._overlay.pending.below
         assert isinstance(layer, Layer), "expected an entry that is not stored yet"
         by_key = self.listeners.by_key
@@ -412,7 +411,7 @@ class Executor:
         self._advance(entry_id, self.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, payload: bytes) -> None:
-        """Apply a log entry that raises the cluster version to the one in `payload`. It is never lowered."""
+        """Apply a log entry that upgrades the cluster version to `payload`. A lower version is ignored."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
         if (cluster_version := decode_cluster_version(payload)) > self.cluster_version:
             self._overlay.unstored.add({CLUSTER_VERSION_ROW: payload}, ())
@@ -426,7 +425,7 @@ class Executor:
         self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
 
     def _drop_uncommitted(self) -> None:
-        """Discard this node's uncommitted writes, because the next entry is from another leader or term."""
+        """Discard this node's uncommitted writes, before applying an entry from another leader or term."""
         self._is_cache_stale = True
         if self._uncommitted is not None:
             self._uncommitted = None
@@ -542,8 +541,8 @@ class Executor:
         A slow command such as KEYS returns a `Sliced` instead, which the caller runs in steps. If `touches`
         is False, no command but TOUCH updates access times (redis CLIENT NO-TOUCH).
 
-        Raises ExpiryPending if a key has expired by the reader's clock, `clock_ms`, but not yet by cluster
-        time. Raises RowStoreFailure if the disk fails.
+        Raises ExpiryPending if a key's TTL has elapsed at the current time, `clock_ms`, but its expiry is not
+        committed yet. Raises RowStoreFailure if the disk fails.
         """
         assert spec.route is READ, f"{spec.name!r} is not a read"
         keyspace = self.begin_read(db, clock_ms)
@@ -595,8 +594,9 @@ class Executor:
     def read_with(self, read: ReadFunction, *, db: int, clock_ms: int) -> Reply | Sliced:
         """Call the function `read` with the keyspace of committed data, and return its reply.
 
-        Most exceptions from `read` become error replies. Raises ExpiryPending if a key has expired by the
-        reader's clock, `clock_ms`, but not yet by cluster time. Raises RowStoreFailure if the disk fails.
+        Most exceptions from `read` become error replies. Raises ExpiryPending if a key's TTL has elapsed at
+        the current time, `clock_ms`, but its expiry is not committed yet. Raises RowStoreFailure if the disk
+        fails.
         """
         keyspace = self.begin_read(db, clock_ms)
         try:
@@ -625,8 +625,9 @@ class Executor:
     ) -> Reply:
         """Run a read-only script command such as EVAL_RO, and return its reply in a one-item list.
 
-        Return None, without running the script, if its source must first be replicated. Only a function
-        passed to `read_with` may call this. `read_keys` collects the keys that the script reads.
+        Return None, without running the script, if it must first be added to the replicated script cache.
+        Only a function passed to `read_with` may call this. `read_keys` collects the keys that the script
+        reads.
 
         Raises ExpiryPending if it reads a key whose expiry is not committed yet, and LimitExceeded at a time
         or size limit.

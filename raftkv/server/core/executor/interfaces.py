@@ -1,6 +1,7 @@
-"""Describes the running request, and the parts of the server that the executor calls but does not import.
+"""The interfaces through which the command executor calls the rest of the server without importing it.
 
-`NodeHooks` connects it to the node's clients. `Scripting` runs script commands such as EVAL and FCALL.
+`NodeHooks` reaches the node's clients, `Scripting` runs commands such as EVAL and FCALL, and `CallContext`
+describes the running request.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ NO_CLIENT: Final = CallContext()
 
 
 class Publication(NamedTuple):
-    """A pub/sub message that is sent only after its log entry is stored.
+    """A pub/sub message that is held back until the writes before it have been committed and applied.
 
-    It comes from a script, or from a PUBLISH that was queued behind writes. The log entry carries it to the
-    client's node, together with the replies.
+    It comes from a script, or from a PUBLISH that was pipelined behind writes. It travels in the log entry to
+    the node that the publishing client is connected to.
     """
 
     channel: bytes
@@ -74,7 +75,7 @@ NO_HOOKS: Final = NodeHooks()
 
 
 class ScriptAborted(Exception):
-    """A script exceeded a limit, or failed as a whole. Its writes must be rolled back.
+    """A script was aborted, for example at its time limit. All its writes must be rolled back.
 
     `reply` is the error for the client.
     """
@@ -114,7 +115,7 @@ class RunsScripts(Protocol):
     def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:
         """Run a read-only script command on the committed data. Return its reply in a one-item list.
 
-        Return None, without running the script, if its source must first be replicated.
+        Return None, without running the script, if it must first be added to the replicated script cache.
 
         Raises LimitExceeded at a time or size limit, ExpiryPending if it reads a key whose expiry is not
         committed yet, and RowStoreFailure if the disk fails.
@@ -153,7 +154,7 @@ class _NoScripting:
         """Do nothing, because no script is running."""
 
     def on_queue_empty(self) -> None:
-        """Do nothing, because no script has timed out."""
+        """Ignore the notice that the leader's write queue is empty, since this server runs no scripts."""
 
 
 NO_SCRIPTING: Final[Scripting] = _NoScripting()

@@ -62,7 +62,10 @@ class LongReads:
     """Schedules incremental reads, such as KEYS. Each client has at most one."""
 
     def __init__(self, group: Group, budget: MemoryBudget, reply_bytes_max: int) -> None:
-        """Create the scheduler. `reply_bytes_max` limits the size of each reply."""
+        """Set up the scheduling of slow reads, such as KEYS, on the data of the Raft `group`.
+
+        Their partial results count toward the memory `budget`. `reply_bytes_max` limits each reply.
+        """
         self._group = group
         self._clock = group.clock
         self._budget = budget
@@ -75,7 +78,7 @@ class LongReads:
         self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
-        """Return the number of runnable slow reads. Queued reads count only below the concurrency limit."""
+        """Return the number of slow reads that can run now, including queued reads if another may start."""
         if self._queued and len(self._begun) < _BEGUN_MAX:
             return len(self._runnable) + len(self._queued)
         return len(self._runnable)
@@ -137,7 +140,8 @@ class LongReads:
     def _admit(self) -> None:
         """Start the next queued slow read, unless the concurrency limit is reached.
 
-        Clients that may have disconnected go last, and their running reads may be aborted to make room.
+        Clients that are known to be connected take priority. To make room for them, a running read may be
+        aborted if its client appears to have disconnected.
         """
         queued = self._queued
         present = (

@@ -136,9 +136,9 @@ class Prefetcher:
             yield from self._for_command(read.sink.session.db, args)
 
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
-        """Yield the row keys to prefetch before applying the log entries `payloads`, one per iterator.
+        """Yield a one-item iterator for each row key to load before applying the log entries `payloads`.
 
-        An entry needs a row's old content only if it encodes the change as a delta.
+        These are the uncached rows for which an entry carries only a diff against the old content.
         """
         for payload in payloads:
             for delta in decode_payload(payload).changes.deltas:
@@ -164,9 +164,9 @@ class Prefetcher:
     ) -> Search:
         """Yield the row keys that must be loaded from disk before a command uses `key`.
 
-        The key's own row comes first, then the pages of a large collection. `dry_run` does a dry run of the
-        command, and returns the first row that is not in memory. With `is_write`, even a cached key's row may
-        be needed, because the change is logged as a delta against the row in RocksDB.
+        The key's own row comes first, then the pages of a large collection. `dry_run` simulates the command,
+        and returns the first row that is not in memory. `is_write` is True for a write command, which may
+        need even a cached key's row, to compute the diff for the Raft log.
         """
         stored = self._executor.keyspace
         if not stored.serves(db, key):  # it may be incomplete

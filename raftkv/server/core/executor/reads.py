@@ -120,7 +120,7 @@ class ReadRunner:
         return reads[_READERS_MAX:]
 
     def _run_in_bulk(self, bulk: _Bulk, alike: list[WaitingRead], clock_ms: int) -> Iterable[bytes | None]:
-        """Look up the keys of all reads in `alike` together. They share `bulk`: (command, db, protocol).
+        """Run the reads `alike` in one pass. All have the (command, database, RESP version) in `bulk`.
 
         Return one item per read: its encoded replies, or None if its requests must run one by one instead,
         for example because the replies are large. `clock_ms` is the current time, for key expiry.
@@ -211,8 +211,8 @@ class ReadRunner:
     def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
         """Start the slow read `sliced`, such as KEYS, which is request number `position` in the batch `read`.
 
-        Return False if too many slow reads are running, in which case the caller must drop `sliced`. If that
-        was the batch's first request, the batch is retried automatically later.
+        Return False if too many slow reads are running, in which case the caller must drop `sliced`. If
+        `position` is 0, the batch is then retried automatically later.
         """
         if self._long_reads.may_begin or (read.may_be_long and not position):
             self._long_reads.begin(sliced, read.sink, read.first_seq + position)
@@ -222,10 +222,10 @@ class ReadRunner:
         return False
 
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
-        """Resubmit a delayed read. Its earlier leadership check is still valid, and is not repeated.
+        """Resubmit a delayed `read`, without confirming leadership again.
 
-        `has_memory` is True if it was waiting for memory to hold its reply, and False if it was waiting for
-        slow reads such as KEYS to finish.
+        `has_memory` says what the read was waiting for and has now been granted: memory for its reply if
+        True, or its turn among slow reads such as KEYS if False.
         """
         read.has_memory = has_memory
         read.may_be_long = not has_memory
@@ -242,7 +242,7 @@ class ReadRunner:
         """Run one read request and return its reply, or reuse the reply to an identical request.
 
         Arrays and maps are returned encoded so that the caller knows their size. Raises ExpiryPending if a
-        key has expired by `clock_ms`, but not yet by cluster time.
+        key's TTL has elapsed at the current time, `clock_ms`, but its expiry is not committed yet.
         """
         is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()

@@ -48,10 +48,9 @@ class ReadKeys:
 
 
 class TrackedRead(NamedTuple):
-    """The keys that a script read, sent with its reply to the client's node for CLIENT TRACKING.
+    """The keys that a script read, sent with its reply to the client's node for CLIENT TRACKING."""
 
-    Once serialized, it is told apart from a pub/sub message by its first field, which is a number.
-    """
+    # The first field must be a number: that distinguishes this from a `Publication` once serialized.
 
     #: Index of the request's reply in the `Answer`.
     position: int

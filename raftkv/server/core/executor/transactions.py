@@ -49,7 +49,7 @@ class Transaction(Struct, array_like=True):
         """Return the reply that aborts the transaction, or None if the transaction may run.
 
         It is aborted if its deadline has passed, or a watched key has or may have changed. Raises
-        ExpiryPending if a watched key has expired by this node's clock, but not yet by cluster time.
+        ExpiryPending if a watched key's TTL has elapsed but its expiry is not committed yet.
         """
         if 0 < self.deadline_ms < keyspace.now_ms:
             return TOO_LATE

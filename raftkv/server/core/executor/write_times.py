@@ -1,8 +1,8 @@
 """Records how long writes take, from their submission to their reply, and reports the slow ones.
 
 Latency is measured once per batch of writes, and counted in the histograms once for each command. INFO and
-LATENCY HISTOGRAM attribute the whole batch to one command name. SLOWLOG records only the oldest command of a
-batch or, if its threshold is low, every command that this node forwarded to the leader.
+LATENCY HISTOGRAM attribute the whole batch to one command name. SLOWLOG records only the first command of a
+slow batch. With a slow log threshold below 1 ms, it records every command that was forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -81,10 +81,10 @@ class WriteTimes:
         self._statistics.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
     def _log_forwarded(self, batch: PendingBatch, replies: list[Any], took_us: int) -> None:
-        """Add the writes that this node forwarded to the leader to its slow log, if they took long enough.
+        """Add a `batch` of forwarded writes to this node's slow log, if `took_us` reaches the threshold.
 
-        Each command is logged with `took_us`, the round-trip time of the whole batch, unless its entry in
-        `replies` shows that it is still blocked.
+        `took_us` is the batch's round-trip time to the leader, and is logged for each command. Blocking
+        commands that are still waiting, according to `replies`, are skipped.
         """
         if took_us < self._settings.config.slowlog_slower_than_us:
             return

@@ -3,7 +3,7 @@
 The two numbers are equal until SWAPDB swaps two databases. A swap changes at most four rows, regardless of
 the number of keys.
 
-Invariant: `_moved` equals the `db map` rows. A database that maps to itself has no such row.
+Only databases whose two numbers differ have an entry, both in memory and in the stored `db map` table.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class DatabaseMap:
         self._put(second, physical_of_first)
 
     def reload(self) -> None:
-        """Reload the database mapping from storage, after something other than `swap` changed it."""
+        """Reload the mapping from client-visible to on-disk database numbers from storage."""
         first = bytes((layout.DB_MAP,))
         end = bytes((layout.DB_MAP + 1,))
         self._moved = {row_key[1]: row[0] for row_key, row in self._rows.scan(first, end)}

@@ -6,9 +6,10 @@ from raftkv.engine.storage.row_store import LimitExceeded
 
 
 class ExpiryPending(Exception):
-    """A read found a key that has expired by this node's clock, but not by the last log entry's timestamp.
+    """A read found a key whose TTL has elapsed, but whose expiry is not committed yet.
 
-    The read is retried after the next entry, because otherwise a later write could still see the key as live.
+    An expiry is committed once a log entry's timestamp reaches it. Until then a write could still see the key
+    as live, so the read is retried after another entry has been applied.
     """
 
 

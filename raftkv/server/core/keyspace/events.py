@@ -50,9 +50,9 @@ class Events:
     """Collects the keyspace notifications of write commands, while `notify-keyspace-events` is on."""
 
     def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
-        """Collect the events that `flags`, the value of `notify-keyspace-events`, enables.
+        """Set up the collector for the event classes in `flags`, the value of `notify-keyspace-events`.
 
-        `rows` holds the changes of the running command. New events are appended to the list `added`.
+        `rows` is the write batch in which commands make their changes. Events are appended to `added`.
         """
         self._rows = rows
         self._classes = flags.replace(b"A", b"g$lshzxetd")
@@ -75,9 +75,9 @@ class Events:
     def end_command(self, declared: bytes | None, databases: DatabaseMap) -> None:
         """Emit the keyspace events of the write command that has just run, in Redis's order.
 
-        If the handler did not call `notify`, each changed key emits `declared`, the event in the
-        command's spec. `new` and `del` are added for created and emptied keys. Raises TooLarge if the events
-        exceed the write size limit.
+        `declared` is the command's default event. It is emitted for each changed key, unless the command
+        reported its own events. `new` and `del` are added for created and emptied keys. Raises TooLarge if
+        the events exceed the write size limit.
         """
         if declared is None and not self._notified:
             return
@@ -128,9 +128,10 @@ class Events:
                 self.add(DEL, db, key)
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
-        """Remember a key's type just before it is written, and emit `expired` if the key had expired.
+        """Call this before a key is written, with its old `record`. Emits `expired` if the key has expired.
 
-        `record` must still hold the key's old state. Raises TooLarge at the write size limit.
+        The old type is saved, to detect later whether the command created the key. Raises TooLarge at the
+        write size limit.
         """
         has_expired = 0 < record.expires_ms <= now_ms
         self._old_kinds.setdefault(record.row_key, ABSENT if has_expired else record.kind)

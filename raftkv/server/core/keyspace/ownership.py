@@ -96,7 +96,7 @@ class Ownership:
         return self._mask[slot] == 1
 
     def has_keys(self, keys: Iterable[bytes]) -> bool:
-        """True if the shard serves all of these keys."""
+        """True if all `keys` hash to slots that this shard serves."""
         return all(map(self._mask.__getitem__, map(slot_of, keys)))
 
     def serves(self, db: int, keys: Iterable[bytes]) -> bool:

@@ -37,7 +37,7 @@ class KeyScans:
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
 
-        `index` is the snapshot's log index. Values in `db_cache` are used unless they are newer. For a large
+        Values come from `db_cache` unless they changed after `index`, the snapshot's log index. For a large
         string, the function returns the content if `joins` is True, and otherwise only the metadata.
         """
         find = self.pending.view()
@@ -69,7 +69,8 @@ class KeyScans:
     def all_keys(self) -> Iterator[Found]:
         """Iterate over (key, type, size) for all keys in storage order, using a snapshot taken now.
 
-        Expired keys are yielded with the type ABSENT so that the caller can pause while skipping many.
+        The caller must skip items with the type ABSENT, such as expired keys. They are yielded so that it can
+        pause even during a long stretch without live keys.
         """
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
@@ -136,9 +137,9 @@ class KeyScans:
         return self._keys_in(self.pending.scan(first, end))
 
     def _keys_in(self, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[Found]:
-        """Yield (key, type, row size) for each of the key rows `stored`.
+        """Decode the RocksDB (key, value) pairs `stored`, and yield (Redis key, type, size in bytes).
 
-        The type is ABSENT if the key has expired, or is in a slot that this shard does not serve.
+        The type is ABSENT for items to skip, such as expired keys and keys that belong to another shard.
         """
         now_ms = self.now_ms
         ownership = self.ownership

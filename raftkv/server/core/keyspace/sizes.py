@@ -28,17 +28,16 @@ def size_of(row_key: bytes, kind: int, expires_ms: int, value: bytes) -> int:
 
 
 class DataSizes:
-    """The data size of each database on the leader. The sizes are stored at the end of each log entry.
+    """The leader's running totals of data size, overall and per database. Saved with each log entry.
 
-    A write changes only `total_bytes`. The size of the selected database is that total minus the sizes of the
-    other databases, which are in `split`. Both fields hold immutable values, so a write is undone by
-    restoring them.
+    A write only has to update `total_bytes`. The size of the selected database is derived from that total by
+    subtracting the sizes of the other databases.
     """
 
     __slots__ = ("split", "total_bytes")
 
     def __init__(self, sizes: Mapping[int, int]) -> None:
-        """Initialize from `sizes`, {on-disk database number: bytes}. Writes count toward db 0 at first."""
+        """Start from `sizes`, which maps on-disk database numbers to bytes, with database 0 selected."""
         self.total_bytes = sum(sizes.values())
         self.split = _split(sizes, 0)
 
@@ -51,7 +50,7 @@ class DataSizes:
             self.split = _split(self.by_physical_db(), physical_db)
 
     def restore(self, total_bytes: int, split: Split) -> None:
-        """Undo a write's size changes, given the fields `total_bytes` and `split` as they were before it."""
+        """Undo a write by restoring the earlier total size and its per-database breakdown, `split`."""
         selected = self.split[0]
         self.total_bytes = total_bytes
         self.split = split

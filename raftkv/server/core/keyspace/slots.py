@@ -34,10 +34,8 @@ def hash_tag_of(key: bytes) -> bytes:
 
 
 def tag_of(slot: int) -> bytes:
-    """Return a printable four-byte hash tag that maps to `slot`. Raises AssertionError for an invalid slot.
-
-    CRC16 is linear, so for each choice of the first two bytes, the last two can be looked up.
-    """
+    """Return a printable four-byte hash tag for `slot`. Raises AssertionError for an invalid slot."""
+    # CRC16 is linear, so for each choice of the first two bytes, the last two can be looked up.
     for first in _TAG_HALVES.values():
         if second := _TAG_HALVES.get(slot ^ slot_of(first + b"\0\0")):
             return first + second

@@ -54,10 +54,9 @@ class MovedSlots:
         return [key for key in keys if self._mask[slot_of(key)]]
 
     def read_keys(self) -> set[bytes] | None:
-        """Return the keys in the migrated slots for client-side cache invalidation, or None if too many.
+        """Return the keys in the migrated slots, to invalidate in client-side caches. None if too many.
 
-        A key that this shard serves is omitted if it was written in the same commit as the slot change,
-        because that write already invalidates it.
+        Keys that were just written on this shard are omitted, because the write already invalidates them.
         """
         prefix = bytes((layout.KEYS, self._stored.database_map.of(0)))
         keys = set()
@@ -171,7 +170,7 @@ class KeyListeners:
         self.size_bytes += size_bytes
 
     def notify_all(self) -> None:
-        """Notify listeners that all keys changed, because a snapshot was installed or the shard stopped."""
+        """Notify listeners that any key may have changed, for example after a snapshot was installed."""
         self._first_expired_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
@@ -184,9 +183,9 @@ class KeyListeners:
     ) -> tuple[set[bytes] | None, bool]:
         """Find the keys to invalidate in client-side caches after `changes` were applied.
 
-        Return (keys, has_expired). `keys` is None if everything must be invalidated. `has_expired` is True if
-        some keys are included because of expiry: keys that expired since `before_ms`, the cluster time before
-        the changes, and hashes with expired fields. Reads treat these as gone even before they are deleted.
+        Return (the keys, whether any are included because of expiry). The keys are None if everything must be
+        invalidated. They include hashes with expired fields, and keys that expired since `before_ms`, the
+        timestamp of the last log entry before `changes`.
         """
         keys = set()
         now_ms = keyspace.expiry_cutoff_ms
@@ -256,7 +255,7 @@ class Guard(Struct, array_like=True):
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     """Return the state of `key` in the selected database, as WATCH and EXEC compare it.
 
-    Raises ExpiryPending if the key has expired by this node's clock, but not yet by cluster time.
+    Raises ExpiryPending if the key's TTL has elapsed but its expiry is not committed yet.
     """
     guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
     if record := keyspace.peek(key):
@@ -267,10 +266,10 @@ def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
 
 
 def may_have_changed(keyspace: Keyspace, guard: Guard, since_version: int) -> bool:
-    """True if a watched key that looks unchanged may have been changed and restored after `since_version`.
+    """True if a watched key may have been modified since WATCH, although it still matches `guard`.
 
-    For example, a missing key may have been created and deleted again. `guard` is the key's state at WATCH.
-    False positives are possible.
+    `guard` is the key's state at WATCH. For example, a missing key may have been created and deleted again.
+    Only writes with a version above `since_version` count. False positives are possible.
     """
     history = keyspace.history
     if since_version < history.first_version or history.flushes.get(guard.db, 0) > since_version:
@@ -293,7 +292,7 @@ class Watch:
 
     Third, that comparison misses a key that was created and deleted again, so the leader also checks its
     deletion history. The history holds only key hashes, so a match may be a false positive. After a match,
-    the node resubmits EXEC unless it has observed a change itself.
+    the client's node retries EXEC, unless the first check has confirmed the change.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:
@@ -305,7 +304,7 @@ class Watch:
     def add(self, keyspace: Keyspace, key: bytes) -> None:
         """Watch `key` in the selected database.
 
-        Raises ExpiryPending if the key has expired by this node's clock, but not yet by cluster time.
+        Raises ExpiryPending if the key's TTL has elapsed but its expiry is not committed yet.
         """
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)

@@ -48,8 +48,8 @@ def is_local(session: Session) -> bool:
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
     """True if the client may authenticate as `user` with `password` (None if it supplied none).
 
-    In protected mode, a `nopass` user accepts only local clients and clients with a certificate. If
-    `tls_auth_clients_user` is on, a TLS client needs a password unless its certificate names `user`.
+    A client whose TLS certificate names `user` needs no password. A `nopass` user rejects all other TLS
+    clients if `tls_auth_clients_user` is on, and remote clients without a certificate in protected mode.
     """
     config = session.node.settings.config
     if user.name == session.connection.certified_name:

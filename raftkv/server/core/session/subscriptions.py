@@ -64,7 +64,7 @@ class Tally(msgspec.Struct, array_like=True):
     is_refused: bool = False
 
     def add(self, other: Tally) -> None:
-        """Merge in the counts and channel names of `other`. Raises ValueError if `counts` lengths differ."""
+        """Add the counts and channel names of `other`. Raises ValueError if it has more or fewer counts."""
         self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
         self.names += other.names
         self.is_refused |= other.is_refused
@@ -86,15 +86,15 @@ class PubSubView(Protocol):
     ) -> Reply | LateReply:
         """Publish a message, count subscribers or list channels, depending on `verb`.
 
-        `shape` builds the reply from the resulting counts or names. With `all_nodes`, the peers' results are
-        included too. If there are peers, the return value is then a `LateReply`, which is filled in later.
+        `shape` builds the reply from the resulting counts or names. With `all_nodes`, the operation covers
+        the whole cluster, and may return a deferred reply (`LateReply`) that awaits the peers' responses.
         """
 
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
         """Return cluster-wide counts or channels for PUBSUB, from the peers' last reported subscriptions."""
 
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
-        """Count the distinct patterns of all nodes. Without `may_wait`, use the peers' last reports."""
+        """Return the cluster-wide PUBSUB NUMPAT reply. Unless `may_wait`, use cached data for the peers."""
 
 
 @dataclass(slots=True)
@@ -235,9 +235,9 @@ class Subscriptions:
     def tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
         """Answer a PUBSUB query from this node's subscriptions.
 
-        `Verb.COUNT` counts the subscribers of each channel in `args`. `Verb.LIST` lists the subscribed
-        names, filtered by the glob pattern in `args`, if any. If listing is too expensive, the result has
-        `is_refused` set.
+        `Verb.COUNT` counts the subscribers of each channel in `args`. `Verb.LIST` lists the subscribed names,
+        filtered by the glob pattern in `args`, if any. If the list would be too large or too slow to filter,
+        the result is empty and has `is_refused` set.
         """
         topics = self.topics[kind]
         if verb is Verb.COUNT:
@@ -256,9 +256,9 @@ class Subscriptions:
 
 
 class ReportedSubscriptions(Subscriptions):
-    """The subscriptions that other nodes have reported.
+    """This node's copy of the pub/sub subscriptions on the other nodes.
 
-    Node ids are used in place of client ids, and `Topic.subscribers` maps each node to its subscriber count.
+    Each peer is stored as if it were one client, under its node id, along with its number of subscribers.
     """
 
     def __init__(self, bytes_max: int) -> None:

@@ -7,9 +7,9 @@ alone is not enough: it could overtake a reply with the old value, which the cli
 2. The key changes, and the invalidation is sent.
 3. The reply is sent.
 
-To prevent this, the keys of a request stay "open" until its reply is sent. Keys that changed in that time are
-invalidated right after the reply, and the rest are registered. As in Redis, tracking ignores the database
-number.
+To prevent this, a request's keys are monitored for changes ("open") until its reply is sent. Keys that
+changed in that time are invalidated right after the reply, and the rest are tracked as usual. As in Redis,
+tracking ignores the database number.
 
 A script's keys are known only after it has run, but must be open before any later change is reported. They
 are opened immediately for a read-only script, and otherwise when the script's log entry is stored.
@@ -85,10 +85,10 @@ class Tracker:
         return [key for key in keys if key.startswith(self.prefixes)] if self.prefixes else keys
 
     def advance_caching(self, seq: int, *, is_in_multi: bool, is_client_command: bool) -> None:
-        """Clear the CLIENT CACHING flag once the command or transaction that it applies to has run.
+        """End the effect of CLIENT CACHING once the command or transaction that follows it has run.
 
         Call this before each batch of requests. `seq` is the sequence number of the batch's first request. As
-        in Redis, CLIENT subcommands (`is_client_command`) do not use up the flag.
+        in Redis, CLIENT subcommands (`is_client_command`) do not end the effect.
         """
         if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
@@ -102,9 +102,9 @@ class Tracker:
         self.is_redirect_broken = True
 
     def on_read(self) -> None:
-        """Forget which keys changed while the client's read was queued. Call this when the read has run.
+        """Drop the invalidations that accumulated while the client's read was queued.
 
-        The reply already reflects those changes, so they need no invalidation.
+        Call this when the read has run, because its reply already contains the new values.
         """
         self.stale = set()
 
@@ -124,8 +124,9 @@ class TrackedKeys:
         """Set up CLIENT TRACKING. `send` delivers an invalidation: encoded keys, or None for all keys.
 
         `take_sole_writer` is used for NOLOOP. It returns the id of the client that caused all changes since
-        its last call, or 0 if in doubt. `script_reads` returns the keys that each client's scripts have read
-        in the log entries that are being stored. `bytes_max` limits the memory for tracked keys.
+        its last call, or 0 if there is no such client. `script_reads` returns the keys that each client's
+        scripts have read in the log entries that are being applied. `bytes_max` limits the memory for tracked
+        keys.
         """
         self._listeners = listeners
         self._send = send
@@ -192,9 +193,9 @@ class TrackedKeys:
         self._add_open(tracker, keys)
 
     def on_script_read(self, tracker: Tracker, keys: list[bytes] | None) -> None:
-        """Track the `keys` that a client's script read, along with the other keys of its pending request.
+        """Track the `keys` that a script has read on behalf of the client `tracker`, for client-side caching.
 
-        None means that the script read too many, so the client's whole cache is invalidated after the reply.
+        `keys` is None if there were too many to list. The client's whole cache is then invalidated.
         """
         if tracker.awaits_script:
             self._add_open(tracker, keys and tracker.cacheable(keys))
@@ -318,8 +319,8 @@ class TrackedKeys:
         """Send BCAST invalidations for the sorted `keys`: one message per prefix and client.
 
         A client is notified only of keys that its user may read. The client that changed them, `writer_id`,
-        is skipped if it set NOLOOP. Once the work exceeds `_BROADCAST_BYTES_MAX`, the remaining clients are
-        told to flush their caches instead.
+        is skipped if it set NOLOOP. If building the messages takes too much CPU time, the remaining clients
+        are told to flush their caches instead.
         """
         available_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
@@ -351,8 +352,7 @@ class TrackedKeys:
 def _compile_patterns(user: User) -> int:
     """Compile and cache the ACL key patterns that `user` may read, and return the estimated CPU cost.
 
-    The cost is in the unit of `_BROADCAST_BYTES_MAX`, which limits the CPU time that each commit spends on
-    CLIENT TRACKING BCAST. It is 0 if there was nothing to compile.
+    The cost is expressed as an equivalent number of key bytes processed. It is 0 if nothing was compiled.
     """
     if "readable" in vars(user) or user.readable is None:
         return 0
@@ -361,10 +361,10 @@ def _compile_patterns(user: User) -> int:
 
 
 def _readable_array(user: User, keys: list[bytes], available_bytes: int) -> tuple[Encoded | None, int]:
-    """Return (RESP array of the `keys` that `user` may read, what remains of `available_bytes`).
+    """Encode the `keys` that `user` may read as a RESP array. Return (array, remaining work budget).
 
-    `available_bytes` limits CPU time, measured in bytes of keys processed. The array is None if the user may
-    read none of the keys, or if that limit is reached.
+    `available_bytes` is the work budget: how many more bytes of keys may be processed. The array is None if
+    the user may read none of the keys, or if the budget runs out.
     """
     available_bytes -= _size_of(keys)
     if user.readable:

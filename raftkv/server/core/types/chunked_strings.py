@@ -26,8 +26,8 @@ class StringValue:
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
         """Load the string at `key`.
 
-        Raises WrongType for another type, and ExpiryPending if the key has expired by this node's clock, but
-        not yet by cluster time.
+        Raises WrongType for another type, and ExpiryPending if the key's TTL has elapsed but its expiry is
+        not committed yet.
         """
         record = keyspace.find(key)
         if record is not None and record.kind not in (STRING, LARGE_STRING):

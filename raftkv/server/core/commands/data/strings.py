@@ -92,7 +92,7 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
     """Run a batch of `SET key value` requests, and return their replies.
 
-    The batch stops early if it reads too much old data. There are then fewer replies than `keys`.
+    The batch stops early if loading the old values costs too much. Only requests that ran get a reply.
     """
     work_end = keyspace.work + _SETS_WORK_MAX
     for first in range(0, len(keys), _SETS_AT_ONCE):
