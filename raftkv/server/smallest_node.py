@@ -1,7 +1,7 @@
 """Tracks the node with the least memory so that all nodes apply the same value size limit.
 
-Nodes report their memory when they connect, and shards include it in their reports. The leader (of shard 1,
-if sharded) stores the smallest node as a cluster-wide setting, unless all nodes have the same memory.
+The limit depends on that node's memory. Nodes report their memory to each other. Unless all have the same
+amount, the leader (of shard 1, if sharded) records the smallest node in a cluster-wide setting.
 
 A smaller node is never rejected, because the cluster may need its vote; it lowers the limit instead. The
 limit only increases while all nodes are connected, because a disconnected node may be small and still has to

@@ -1,7 +1,7 @@
 """The commands and options of Redis 8.8, Valkey 9.1 and their modules that raftkv does not support.
 
-They have no specs in the command table, so COMMAND does not list them and they fail as unknown commands.
-Clients rely on both for feature detection. The unsupported Redis 7.2 commands are in `admin.unsupported` and
+COMMAND does not list these commands, and calling one fails with "unknown command", because that is how
+clients detect missing features. The unsupported Redis 7.2 commands are in `admin.unsupported` and
 `sharding.commands.unsupported`.
 """
 
@@ -52,6 +52,6 @@ def refusal_reason(name: bytes) -> str | None:
 
 
 def refused_option(command: bytes, option: bytes) -> Error:
-    """Return the error that explains why `option` of `command` is not supported; see `REFUSED_OPTIONS`."""
+    """Return the error reply that explains why raftkv does not support `option` of `command`."""
     name = b"%b|%b" % (command.lower(), option.lower())
     return Error(f"ERR {name.decode().replace('|', ' ').upper()} is not supported: {_OPTIONS[name]}")

@@ -168,10 +168,10 @@ def _etag_of(value: bytes) -> str:
 
 
 async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes, etags: str) -> bytes:
-    """Convert the If-Match header value `etags` into the digest argument for the IFDEQ option.
+    """Return the digest that the value of `key` must have to satisfy the If-Match header `etags`.
 
-    IFDEQ takes a single digest, so if the header lists several ETags, the key's current digest is used.
-    Raises HttpError if the current digest is not among them.
+    The result is for Redis's IFDEQ option, which takes only one digest. If the header lists several ETags,
+    return the one that matches the current value, or raise HttpError if none does.
     """
     digests = [found[1].encode() for found in map(_ETAG.fullmatch, etags.split(",")) if found]
     if len(digests) == 1:

@@ -141,12 +141,12 @@ class HttpConnection(asyncio.Protocol):
         return self._connections.maybe_admit(self)
 
     def count_handled(self, size_bytes: int) -> None:
-        """Record that the server read, parsed or wrote `size_bytes` for a request, for stall detection."""
+        """Count `size_bytes` of request or response data as progress, for detecting stalled clients."""
         self._handled_bytes += size_bytes
 
     @property
     def progress_bytes(self) -> int:
-        """A stall detection counter: bytes that the server read, parsed or wrote, plus TCP-acked bytes."""
+        """A byte counter that grows whenever this connection makes progress, to detect stalled clients."""
         return self._handled_bytes + (
             0 if self._transport.is_closing() else acknowledged_bytes(self._transport)
         )

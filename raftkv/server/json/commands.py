@@ -141,8 +141,8 @@ def _open_to_read(
 ) -> Generator[None, None, Search]:
     """Parse the parts of the JSON `text` that `paths` need, and return a `Search` that evaluates paths on it.
 
-    With `is_deep`, the children of the selected values are parsed too. Yields once before parsing so that a
-    command that is paused there holds only the text, not the much larger parsed document.
+    With `is_deep`, the children of the selected values are parsed too. Yields once to let other commands run.
+    It does so before parsing, because a parsed document needs much more memory than its text.
     """
     keyspace.work += min(parsed_bytes(text), WORK_PER_STEP) if len(text) < WORK_PER_STEP else WORK_PER_STEP
     yield
@@ -669,9 +669,10 @@ def _change(
 
 
 def _reply_of(path: Path, results: list[Any], no_match: Error) -> Reply:
-    """Build the reply to a JSON write. `results` has one item per match, which is None if it was skipped.
+    """Build the reply to a JSON write command from `results`, which has one item per match of `path`.
 
-    A `$` path gets all results. A legacy path gets the last result that is not None, or else `no_match`.
+    For a `$` path, return all results. For a legacy path such as `.a`, return the last result that is not
+    None, or the error `no_match` if there is no such result.
     """
     if not path.is_legacy:
         return results

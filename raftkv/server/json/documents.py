@@ -1,11 +1,10 @@
-"""Parses and stores JSON documents. A document is stored as compact JSON text:
+"""Parses and stores JSON documents.
 
-    small   RAW 1                 | the text
-    large   RAW 1, with LARGE set | `StringHead`; the text is in a separate row
+A document is stored as a header byte followed by compact JSON text. For a large document, the text has its
+own RocksDB key, the header byte is followed by metadata (`StringHead`), and changes are logged as deltas.
 
-Reading a whole document therefore requires no parsing. Other commands parse the arrays and objects along
-their path, and keep the other values as text (`Unparsed`), which `encode` copies. A change to a large row is
-logged as a delta.
+Reading a whole document requires no parsing. Other commands parse only the arrays and objects along their
+path, and keep the remaining values as text (`Unparsed`).
 
 A parsed document needs many times the memory of its text. Writes only store documents that can be parsed
 within `command_bytes_max`, so stored documents are parsed without a memory check.
@@ -108,7 +107,10 @@ def _with_short_integers(value: Value) -> Value:
 
 
 def text_in(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> bytes:
-    """Return a document's JSON text, given the value `stored` at its key. `get_page` reads large values."""
+    """Return a document's JSON text, given the value `stored` at its key.
+
+    A large document's text is stored under a separate RocksDB key, which `get_page` reads.
+    """
     return string_head_of(stored).join(get_page) if stored[0] & LARGE else stored[len(_HEAD) :]
 
 

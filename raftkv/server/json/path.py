@@ -136,10 +136,10 @@ class Match(msgspec.Struct, gc=False):
 
 
 class Search:
-    """Evaluates JSON paths on one document. The parts that the paths visit must already be parsed.
+    """Finds the values that JSON paths select in one parsed document.
 
-    Costly operations, such as regex matches, increase the cost counter `keyspace.work`, which the caller
-    checks to decide when to let other commands run.
+    Expensive operations, such as regex matches, add their cost to `keyspace.work` so that the caller can tell
+    when to pause for other commands.
     """
 
     def __init__(self, keyspace: Keyspace, root: Value) -> None:

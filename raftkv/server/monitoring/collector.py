@@ -149,7 +149,7 @@ def _peers_of(probe: NodeProbe) -> Iterable[Address]:
 
 
 async def _fetch_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
-    """Query all other shards. Return this node's cluster view, and the queried shards' health by number."""
+    """Query the other shards. Return the cluster topology, and each other shard's health by shard number."""
     view = cluster_view(probe.shards, probe.node, is_tls=False)
     known = probe.shards.map.others()
     groups = {}

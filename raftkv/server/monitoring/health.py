@@ -279,9 +279,9 @@ def _blocker(latest: NodeReport, nodes: list[NodeSummary]) -> str:
 
 
 def _spare_votes(latest: NodeReport, present: Set[int]) -> int:
-    """Return how many of the `present` nodes can fail without losing quorum.
+    """Return how many of the nodes with the ids `present` can fail before the Raft group loses quorum.
 
-    The voter sets come from the `latest` report. The result is negative if quorum is already lost.
+    `latest` is the status report that supplies the membership. The result is negative if quorum is lost.
     """
     spares = (len(present & set(quorum)) - len(quorum) // 2 - 1 for quorum in latest.quorums)
     return min(spares, default=-1)

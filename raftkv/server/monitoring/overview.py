@@ -72,9 +72,9 @@ class Overview:
 
 
 def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
-    """Return the JSON status of a sharded cluster.
+    """Return the JSON status of a sharded cluster, which merges the fields of `own` and `overview`.
 
-    It has the fields of `own`, the queried node's shard status, overridden by the cluster-wide `overview`.
+    `own` is the health of the queried node's shard. `overview` covers all shards, and takes precedence.
     """
     return asdict(own) | {"shard_summary": own.summary} | asdict(overview)
 
@@ -97,10 +97,10 @@ def assess_shard(
 def overview_of(
     view: ClusterView, groups: Mapping[int, GroupStatus], leader_views: Mapping[int, ClusterView]
 ) -> Overview:
-    """Combine the health of all shards in one node's `view` into the health of the cluster.
+    """Combine the health of the individual shards into the health of the whole cluster.
 
-    `groups` maps each shard number to its health. `leader_views` maps shard numbers to their leaders' views,
-    where available, because only a shard's leader can report the progress of its slot migration.
+    `view` is one node's RAFT SHARDS reply, which lists the shards. `groups` has each shard's health, by shard
+    number. `leader_views` has the same reply from each available leader, which adds slot migration progress.
     """
     states = [_latest_state(each, leader_views) for each in view.shards]
     latest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
@@ -166,10 +166,9 @@ def overview_of(
 
 
 def without_table(own: GroupStatus) -> Overview:
-    """Return a "failed" overview that explains why a node cannot list the shards.
+    """Return a "failed" cluster status that explains why the queried node cannot list the shards.
 
-    This happens if its shard has no slot table yet or requires `raftkv shard repair`, or if its state is
-    corrupt. `own` is the health of the node's Raft group.
+    `own` is the health of the node's shard, which is uninitialized, corrupt, or awaiting repair.
     """
     number = own.shard
     advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will create one"

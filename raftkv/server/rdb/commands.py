@@ -148,9 +148,9 @@ def dump_value(
 
 
 def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
-    """Write a hash with expiring fields in the Redis 7.4 format.
+    """Write a hash with expiring fields in the Redis 7.4 format, yielding periodically to allow pauses.
 
-    The earliest expiry time comes first. Each field stores its offset from that time plus 1, or 0 for no TTL.
+    The earliest expiry time comes first. Each field then stores `expiry - earliest + 1`, or 0 for no TTL.
     """
     first_ms = min(fields.first_expiry_ms, _REDIS_FIELD_EXPIRES_MS_MAX)
     out.begin_value(RdbType.EXPIRING_HASH)
@@ -165,14 +165,14 @@ def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 
 def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
-    """Write a hash with expiring fields in the Valkey format, where -1 means no TTL."""
+    """Write a hash with expiring fields in the Valkey format, yielding periodically to allow pauses."""
     out.begin_value(RdbType.VALKEY_EXPIRING_HASH)
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
         for name, value, expires_ms in page:
             out.string(name)
             out.string(value)
-            out.put(_TIME.pack(expires_ms or -1))
+            out.put(_TIME.pack(expires_ms or -1))  # -1 means no TTL
         yield
 
 

@@ -1,6 +1,6 @@
 """Reads and writes the primitives of Redis's RDB format: lengths, strings, collections and the checksum.
 
-The numbers are sizes in bytes:
+In these layouts, a number is the field's size in bytes, `...` marks repetition, and ff is the end byte 0xFF:
 
     payload     content | RDB version 2 | CRC-64 of the preceding bytes 8
     listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
@@ -8,7 +8,7 @@ The numbers are sizes in bytes:
     zipmap      count 1 | (size | field | size | free 1 | value | free bytes) ... | ff
     intset      width 4 | count 4 | integer ...
 
-Anyone can compute a valid checksum, so the reader trusts no length or count. DUMP runs incrementally.
+Anyone can compute a valid checksum, so the reader trusts no length or count.
 """
 
 from __future__ import annotations
@@ -283,7 +283,7 @@ class RdbDecoder(RdbBytes, ABC):
     def _string_sizes(self, mark: int) -> tuple[int, int]:
         """Read the rest of the header of a string whose first byte is `mark`.
 
-        Return how many bytes follow, and their size after decompression, or 0 if they are not compressed.
+        Return (stored size, decompressed size) in bytes. The latter is 0 for an uncompressed string.
         """
         if mark == _COMPRESSED:
             return self.length(), self.length()
@@ -426,7 +426,7 @@ def decompress(data: bytes, size_bytes: int) -> bytes:
 
 
 class PayloadWriter:
-    """Builds a DUMP payload, without compression. Appending raises CommandError beyond the reply limit."""
+    """Builds an uncompressed DUMP payload. Raises CommandError if it outgrows the maximum reply size."""
 
     def __init__(self, keyspace: Keyspace, *, is_for_valkey: bool = False) -> None:
         self._keyspace = keyspace
@@ -469,7 +469,7 @@ class PayloadWriter:
             self.put(suffix)
 
     def listpack(self, items: Iterable[bytes | int]) -> Iterator[None]:
-        """Append `items` as a listpack, and yield after each item. Integers wrap around at 64 bits."""
+        """Append `items` as a listpack, yielding after each to allow pauses. Integers wrap at 64 bits."""
         packed = bytearray(6)
         count = 0
         for item in items:
@@ -492,9 +492,9 @@ class PayloadWriter:
         self.string(packed)
 
     def _pads_back_length(self) -> bool:
-        """True to pad the trailing length field of listpack items for older servers. False for DUMP.
+        """True if listpack items should get the padded length field that older servers expect.
 
-        For a few item sizes, Redis before 8.8 and Valkey before 9.1 expect an extra leading zero byte.
+        Redis before 8.8 and Valkey before 9.1 expect an extra zero byte at some item sizes. DUMP omits it.
         """
         return False
 

@@ -2,9 +2,10 @@
 
     python -m raftkv.server.rdb.export_process CHECKPOINT FORM
 
-FORM is "keys" or "functions". The size is not known in advance, so a random marker terminates the file:
+CHECKPOINT is a RocksDB checkpoint directory. FORM is "keys" for all data, or "functions" for only the Lua
+libraries. As in Redis's diskless replication, a random 40-byte marker delimits the file:
 
-    $EOF:mark 40 \\r\\n | file | mark 40
+    $EOF:<marker>\\r\\n<file><marker>
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class Exports:
     """
 
     def __init__(self, disks: Disks, worker: Worker) -> None:
-        """Set up exports. `worker` is the node's snapshot thread, which creates the RocksDB checkpoints."""
+        """Create the export runner for the data on `disks`. Blocking work runs on the thread `worker`."""
         self._disks = disks
         self._worker = worker
         #: True from the start of an export until its files are removed.

@@ -1,7 +1,7 @@
 """Reads a Redis or Valkey RDB file, and converts its keys and functions into commands.
 
-    file     "REDIS0014" or "VALKEY080" | record ... | ff | CRC-64 of the preceding bytes 8
-    record   [expiry] [other metadata] | type 1 | key | value,  or  opcode 1 | its operands
+    file     header such as "REDIS0014" or "VALKEY080" | record ... | 0xFF | CRC-64 of all preceding bytes
+    record   [expiry] [other metadata] | type byte | key | value,  or  opcode byte | its operands
 
 `server.rdb.encoding` describes the value encodings. A collection becomes a series of commands with a bounded
 number of elements each, so neither this process nor a node ever holds all of it in memory. The conversion is
@@ -276,9 +276,9 @@ class RdbReader(RdbDecoder):
         return [self.length() for _ in range(count)]
 
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
-        """Return True if the next string's stored and decompressed sizes fit proto-max-bulk-len.
+        """Return True if the next string fits proto-max-bulk-len, both as stored and after decompression.
 
-        Otherwise skip the string, set `blocker` to say why the key can't be imported, and return False.
+        Otherwise skip the string, mark the current key as impossible to import, and return False.
         """
         size_bytes = max(stored_bytes, expanded_bytes)
         if size_bytes <= self._limits.string_bytes_max:

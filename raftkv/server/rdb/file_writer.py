@@ -1,14 +1,14 @@
 """Writes a checkpoint or backup as an RDB file, in chunks of bounded size.
 
-    file       "REDIS0011" | (f5 | library code) ... | database ... | ff | CRC-64 of the preceding bytes 8
-    database   fe | number | fb | keys | keys with an expiry | key ...
-    key        (fc | expires_ms 8) | type 1 | key | value
+    file       "REDIS0011" | (0xF5 | library code) ... | database ... | 0xFF | CRC-64 of all preceding bytes
+    database   0xFE | database number | 0xFB | key count | count of keys with an expiry | key ...
+    key        optional (0xFC | 8-byte expiry time in ms) | type byte | name | value
 
 Types and values are encoded as in DUMP. Version 11 is the latest that both Redis and Valkey read. It does not
 support hash field expiry, so a file with expiring fields starts with "REDIS0012" or "VALKEY080" instead.
 
-The keyspace is opened at time 0, so expired keys and fields are written too and are dropped when the file is
-loaded. Shards are written one after another, so a file may select database 0 several times.
+Expired keys and fields are written too, and are dropped when the file is loaded. Shards are written one after
+another, so a file may select database 0 several times.
 """
 
 from __future__ import annotations
@@ -174,9 +174,10 @@ class _ShardWriter(PayloadWriter):
     def write_databases(
         self, slots: SlotRanges | None, pattern: re.Pattern[bytes] | None, *, has_sizes: bool
     ) -> None:
-        """Write the keys in `slots` (None: the shard's own slots) that match `pattern`, for each database.
+        """Write the keys of all databases, limited to the hash `slots` and to names that match `pattern`.
 
-        `has_sizes` adds the hints that let a server preallocate a database. Only the first shard sets it.
+        `slots` defaults to all slots that the shard serves. With `has_sizes`, each database starts with its
+        key counts so that the loading server can preallocate memory.
         """
         if slots is None:
             ownership = self._keyspace.ownership

@@ -6,6 +6,7 @@
     RAFT IMPORT END id
     RAFT IMPORT STATE      ->  [id, source, 1 with FOLLOW, [part, position, ...]]
 
+`id` identifies the import, and `source` is its file or server. FOLLOW marks an import that keeps replicating.
 STATE returns null if no import is in progress. BEGIN requires a cluster with no keys or functions.
 
 From BEGIN to END, an `ImportState` row disables expiry, eviction, and writes from other clients. Only the

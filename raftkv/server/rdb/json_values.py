@@ -1,8 +1,7 @@
 """Reads and writes JSON documents in the RDB format, in which they are values of the module type ReJSON-RL.
 
-    type 7 | module type id | (item kind | item) ... | 0
-
-The id consists of nine 6-bit characters and a 10-bit encoding version:
+Such a value consists of the RDB type byte 7, the module type id, a series of tagged items, and a zero byte.
+The id holds the type's name (nine 6-bit characters) and a 10-bit version, which determines the content:
 
     0   a tree of nodes; RedisJSON 1.0 writes this, and raftkv rejects it
     2   the JSON text, and the name and path of an index, if there is one

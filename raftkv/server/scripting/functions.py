@@ -47,7 +47,7 @@ class FunctionHost(Protocol):
         """Run a library's `code`, and return the library with the functions that it registers.
 
         Nothing is stored. Raises InvalidScript if the code fails to load, ScriptAborted if it exceeds a time
-        or memory limit, and CommandError if the call is rejected because of recent script timeouts.
+        or memory limit, or CommandError if it is temporarily blocked because earlier scripts timed out.
         """
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:

@@ -101,10 +101,9 @@ class Scripts:
 
 
 class ScriptRunner:
-    """Runs EVAL, FCALL and the other script commands on one keyspace, and serves their `redis.call`.
+    """Runs EVAL, FCALL and the other script commands on one keyspace, and implements `redis.call`.
 
-    It implements `RunsScripts` for the executor. For the command handlers it implements `ScriptHost`,
-    `FunctionHost` and `PythonHost`. These protocols document the methods.
+    The protocols `RunsScripts`, `ScriptHost`, `FunctionHost` and `PythonHost` document its public methods.
     """
 
     def __init__(self, scripts: Scripts, environment: ScriptEnvironment) -> None:
@@ -187,10 +186,10 @@ class ScriptRunner:
         return script_text(self.keyspace.rows, sha)
 
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
-        """Compile and store a script, and return its SHA-1 digest. With `may_evict`, it may be evicted later.
+        """Compile and store a script, and return its SHA-1 digest. Without `may_evict`, it is never evicted.
 
-        Raises InvalidScript, CommandError if there is no space for the script, and _NeedsEntry if the script
-        must be stored but this runner is read-only.
+        Raises InvalidScript if it does not compile, CommandError if there is no space to store it, or
+        _NeedsEntry if the command is running as a read and must be retried as a write.
         """
         script = self._engine.compile(text)
         if not self.has(script.sha) or (not may_evict and is_evictable(self.keyspace.rows, script.sha)):
@@ -262,7 +261,7 @@ class ScriptRunner:
         """Call `run`, the body of the custom Python command `name`, and return its reply.
 
         Raises ScriptAborted, which rolls back the writes, if the command times out or its reply is an error.
-        Raises CommandError if the call is rejected because of recent script timeouts.
+        Raises CommandError if the command is temporarily blocked because earlier scripts timed out.
         """
         self._begin(name, is_readonly)
         self._has_keys = True  # unknown here, so assume that it does

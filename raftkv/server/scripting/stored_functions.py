@@ -1,9 +1,10 @@
-"""Stores Lua function libraries (redis FUNCTION) as rows, whose values are MessagePack arrays:
+"""Stores Lua function libraries (Redis's FUNCTION) in RocksDB, encoded as MessagePack arrays.
 
-    07 | "f" | name in lower case   ->  LuaFunction
-    07 | "l" | name                 ->  Library
+    RocksDB key                          value
+    0x07 "f" <lowercase function name>   `LuaFunction`
+    0x07 "l" <library name>              `Library`
 
-Invariant: a function has an "f" row exactly if a stored library lists it. FCALL usually reads only that row.
+Invariant: a function has an "f" key exactly if a stored library lists it. FCALL usually reads only that key.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""Stores Lua scripts as rows, and evicts scripts that were loaded only through EVAL.
+"""Stores Lua scripts in RocksDB, and evicts scripts that were loaded only through EVAL.
 
-    06 | "t" | digest   ->  text
-    06 | "u" | digest   ->  1 if the script was used in this round of the ring, else 0
-    06 | "s" | cell 2   ->  digest
-    06 | "i"            ->  ScriptsInfo
+    RocksDB key                     value
+    0x06 "t" <SHA-1 digest>         the script's source
+    0x06 "u" <SHA-1 digest>         1 if recently used, else 0; exists only for evictable scripts
+    0x06 "s" <2-byte cell number>   the digest of the script in that cell of the eviction ring
+    0x06 "i"                        counters and the position in the ring (`ScriptsInfo`)
 
-Only evictable scripts have a "u" row, and each is in one cell of a ring. A new one takes the next cell whose
-script was not used since the last round (the CLOCK algorithm). Redis evicts the least recently used script,
-but that order would need a write for every call. Here a script needs at most one per round, and none while
-no new scripts arrive.
+Eviction uses the CLOCK algorithm: a new script takes the next cell of the ring whose script was not used
+since the previous pass. LRU, which Redis uses, would need a write for every call. CLOCK needs at most one per
+script and pass, and none while no new scripts arrive.
 
-Invariant: `ScriptsInfo` counts the "t" rows. A cell whose script has no "u" row is free.
+Invariant: `ScriptsInfo` counts the "t" keys. A cell whose script has no "u" key is free.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def mark_used(rows: WriteBatch, sha: bytes) -> None:
 
 
 def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) -> None:
-    """Store a script. If `may_evict` is False, pin it until SCRIPT FLUSH, even if it is already stored."""
+    """Store the script `text` under its digest `sha`. Without `may_evict`, keep it until SCRIPT FLUSH."""
     if script_text(rows, sha) is not None:
         if not may_evict:
             rows.put(_USE_PREFIX + sha, None)
@@ -87,10 +87,10 @@ def store_script(rows: WriteBatch, sha: bytes, text: bytes, *, may_evict: bool) 
 
 
 def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
-    """Return the row key of a free cell in the circular list of evictable scripts, evicting one if needed.
+    """Make room for one more script in the fixed-size script cache. Return the RocksDB key of the free cell.
 
-    This is the CLOCK algorithm: recently used scripts get a second chance, and the first unused one is
-    evicted unless a free cell comes first. `info` is updated, but not stored.
+    If necessary, this evicts a script that was not used recently (the CLOCK algorithm). The caller must store
+    `info`, which holds the updated counters and clock hand.
     """
     while True:
         cell_row = _CELL_PREFIX + info.hand.to_bytes(2)

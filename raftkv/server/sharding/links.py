@@ -113,7 +113,7 @@ class _Incoming(_Connection):
 
 
 class PeerLinks:
-    """Carries requests to and from other shards over the peer port. `Links` documents the methods."""
+    """Sends requests to other shards and receives theirs, over the peer port. Implements `Links`."""
 
     def __init__(self, resources: Resources, own: Member) -> None:
         assert resources.identity.cluster_id is not None, "the cluster is not bootstrapped yet"

@@ -1,8 +1,8 @@
 """Drives a slot migration on the leader of the source shard.
 
-The migrator sends the rows in chunks, and decides when to release the slots or cancel. It has no state that
-must survive a failover: a new leader finds the migration in the slot table, and gets the copy position from
-the target. Its decisions affect only speed and availability, because `state.migration` is safe regardless.
+The migrator sends the data in chunks, and decides when to stop serving the slots or to cancel. It has no
+state that must survive a failover: a new leader finds the migration in the replicated state, and asks the
+target how much it has received. It affects only speed and availability; `state.migration` ensures safety.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class MoveProgress:
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """An in-flight chunk of a slot migration, with its destination and the migration state at send time."""
+    """A batch of migrating data that was sent to the target shard, and is awaiting a response."""
 
     chunk: Chunk
     outgoing: Outgoing

@@ -105,9 +105,9 @@ class Redirects:
         return None
 
     def deliver_held(self) -> None:
-        """Send the replies that were held back during a slot migration, if the slots' new owner is known.
+        """Send the MOVED redirects that were delayed until a migrating slot reached its new owner.
 
-        Replies that reach their deadline first are sent with TRYAGAIN instead of MOVED.
+        If the slot is still between owners, a redirect keeps waiting. On timeout, TRYAGAIN is sent instead.
         """
         now_ns = self._group.deadline_clock.now_ns
         waiting = self._held

@@ -196,9 +196,9 @@ class ReportExchange:
         self._links.ask(f"report {number}", address, request, _TIMEOUT_MS, on_response)
 
     def _leader_with_old_list(self, number: int) -> Address | None:
-        """Return the peer address of the leader of shard `number` if its copy of the shard list is stale.
+        """Return the peer address of the leader of shard `number` if its list of all shards is out of date.
 
-        None if the copy is current, or if this node is not the leader of shard 1.
+        Return None if the list is current, or if this node is not the leader of shard 1, which maintains it.
         """
         report = self._map.reports.get(number)
         if self._map.own_number != FIRST_SHARD or not self._group.is_serving or not (report and report.table):

@@ -57,10 +57,10 @@ _LOG_INTERVAL_MS: Final = 10_000
 
 
 class SettingsSync:
-    """Propagates changes to users and cluster settings to all shards.
+    """Propagates changes to ACL users and cluster settings to all shards.
 
-    A node has up to three roles. It forwards its clients' changes to shard 1. In shard 1, it commits
-    forwarded changes. As the leader of another shard, it copies the result from shard 1.
+    Shard 1 holds the authoritative copy. Other nodes forward their clients' changes to shard 1, which commits
+    them. The leader of each other shard then fetches the updated users and settings.
     """
 
     def __init__(
@@ -93,8 +93,8 @@ class SettingsSync:
     async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
         """Commit `command`, which changes users or settings, in shard 1, and wait for all shards to copy it.
 
-        Return (reply, lag error). The lag error is None unless some shards have not copied the change by the
-        request timeout. Raises CommandError if the client loses permission to make the change.
+        Return the command's reply, and an error that names any shards that did not copy the change in time
+        (None if all did). Raises CommandError if the client loses permission to make the change.
         """
         ownership = self._executor.keyspace.ownership
         if ownership is None:
@@ -277,7 +277,7 @@ def _no_first_shard(reason: str) -> Error:
 
 
 def _shards_lag(numbers: list[int]) -> Error:
-    """Return the error for a change that shard 1 has stored, but the shards `numbers` have not copied.
+    """Return the error for a committed user or settings change that has not reached the shards `numbers`.
 
     The prefix is UNKNOWN, because any other error would tell the client that no changes were made.
     """

@@ -187,9 +187,9 @@ class Shards:
         self._release_listeners.append(listener)
 
     def on_table_stored(self) -> None:
-        """Update the slot map after the stored slot table, users or cluster settings have changed.
+        """Refresh this node's routing table after the stored slot owners, users or settings have changed.
 
-        Raises DataDirRefused if the table does not match the `shard` setting.
+        Raises DataDirRefused if the stored shard number differs from the `shard` setting.
         """
         self._adopt_table()
         self._loop.call_soon(self._advance)
@@ -207,11 +207,11 @@ class Shards:
             log.warning(text, extra={"event": "shard_removed"})
 
     def _check_settings(self) -> None:
-        """Warn once about settings that conflict with this node's shard number.
+        """Log a warning, once, for each setting that conflicts with this node's stored shard number.
 
-        If the `shard` setting differs from the stored shard number, a node that bootstrapped the shard raises
-        DataDirRefused, because it was given the wrong directory. A node that joined later only warns, because
-        it may already be needed for quorum by the time it receives the stored number.
+        If the `shard` setting conflicts on one of the shard's initial members, raise DataDirRefused instead,
+        because the node has the wrong data directory. Later members keep running, as quorum may depend on
+        them.
         """
         config = self._node.settings.config
         number = self.number
@@ -244,10 +244,10 @@ class Shards:
 
     @property
     def replaces_first_shard(self) -> bool:
-        """True if this node's Raft group appears to be a new group started in place of a lost shard 1.
+        """True if this node's Raft group appears to be an empty replacement for a lost shard 1.
 
-        This is assumed if the group has no slot table, and other shards contact it as shard 1 but expect a
-        different cluster id.
+        That is, the group is not yet initialized as a shard, and other shards contact it expecting a shard 1
+        with a different cluster id.
         """
         expected_id = self._reports.expected_first_id
         return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
@@ -261,8 +261,8 @@ class Shards:
     def tick_due_ns(self) -> int:
         """When `on_tick` must next run: NOW_NS if there is urgent work, otherwise NEVER_NS (no deadline).
 
-        Urgent work is migrating slots away, preparing renamed collections for migration, or sending delayed
-        MOVED replies. Other work can wait, because even an idle node calls `on_tick` occasionally.
+        Urgent work is preparing or running a slot migration, or sending the MOVED replies that it delayed.
+        Other work can wait, because even an idle node calls `on_tick` occasionally.
         """
         is_busy = self._migrator.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS
@@ -349,10 +349,10 @@ class Shards:
         return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
     def _sync_shard_list(self) -> None:
-        """On the leader, make the next change that brings the stored shard list up to date.
+        """On the leader, take one step toward bringing the stored list of all shards up to date.
 
-        The change creates the slot table, registers this shard's current members with shard 1, copies a newer
-        list from shard 1, or completes a shard removal.
+        The step initializes this shard, registers its members with shard 1 (which maintains the list), copies
+        a newer list from shard 1, or completes a shard removal.
         """
         table = self.stored.table
         number = self.number
@@ -383,9 +383,9 @@ class Shards:
             self._warn_unregistered(f"cannot reach shard 1: {self._reports.failure_of(FIRST_SHARD)}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
-        """Return the state of each pending shard removal, by shard number.
+        """Return the shards that are being removed from the cluster, as a dict keyed by shard number.
 
-        The value is the write that completes the removal, or the reason why the removal is blocked.
+        Each value is either the command that can now complete the removal, or the reason why it must wait.
         """
         table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:

@@ -1,8 +1,8 @@
 """Detects that this node's shard is stale or was replaced, by comparing slot tables with other shards.
 
-A conflict may only mean that this node lags behind its leader, so the node does not act on it directly.
-Instead, it submits the internal write `StopIfStale`. The leader repeats the comparison against its
-uncommitted state, and stops the shard if the rules in `state.proofs` confirm the conflict.
+A conflict may only mean that this node lags behind its leader, so the node just forwards the other shard's
+table to the leader. The leader repeats the comparison against its latest state, and takes the shard out of
+service if the conflict is real. `state.proofs` has the rules.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class StalenessDetector:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Send the next queued conflicting slot table to the leader, which stops this shard if it is stale.
+        """Ask the leader to check the next queued piece of evidence that this shard is out of date.
 
-        The queue holds tables from other shards that conflict with this node's table. Only one check runs at
-        a time, and tables that no longer conflict are skipped.
+        The evidence is another shard's record of slot owners and shards, which contradicts this node's. If
+        the leader confirms the conflict, it takes this shard out of service. Only one check runs at a time.
         """
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:

@@ -1,4 +1,4 @@
-"""Submits slot table changes (`state.migration`) to this node's shard through the normal write path."""
+"""Submits sharding state changes, such as the steps of a slot migration, to this node's Raft group."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _UNKNOWN: Final = unknown_outcome("the change was proposed, but timed out; its o
 
 @dataclass(slots=True)
 class _Sink:
-    """Passes the reply or error for a write that the node itself submitted to the `on_reply` callback."""
+    """Stands in for a client when the node submits a write of its own. Passes the result to `on_reply`."""
 
     session: Session
     on_reply: Callable[[Reply], None]

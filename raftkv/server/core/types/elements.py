@@ -1,8 +1,8 @@
 """Fast paths for the most common collection commands, which read, add or pop a single element.
 
-A small collection that stays small is edited directly in its row, at half the cost of building a `Collection`
-object. The bulk functions load a collection once for all consecutive commands on its key. They may stop
-early, and return one reply for each command that they ran.
+A small collection is edited directly in its stored form, at half the cost of building a `Collection` object.
+The batch functions run many commands, and load a collection only once for consecutive commands on its key.
+They stop early if the batch is expensive, and return one reply for each command that ran.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _NEW: Final = bytes((LISTPACK,))
 def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
     """Return the record of the collection at `key` without decoding it, or None if the key is missing.
 
-    Raises WrongType if its type is not `kind`, and ExpiryPending if it has expired by this node's clock, but
-    not yet by cluster time.
+    Raises WrongType if the key's type is not `kind`. Raises ExpiryPending, so that the read is retried, if
+    the key has expired by the local clock but not by the timestamp of the last log entry.
     """
     if key in keyspace.opened.by_key:
         keyspace.opened.close(key)
@@ -59,10 +59,10 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 
 
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
-    """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
+    """Return all elements of the collection at `key`, if it is small enough to be one RocksDB value.
 
-    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType if its type
-    is not `kind`, and ExpiryPending if it has expired by this node's clock, but not yet by cluster time.
+    Return None if it is larger, is missing, or has expiring fields. Raises WrongType if its type is not
+    `kind`, or ExpiryPending if the read must be retried because the key's expiry is not yet in the log.
     """
     record = find_collection(kind, keyspace, key)
     if record is None:
@@ -74,11 +74,10 @@ def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.
 def get_element(
     kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, name: bytes, peeks: bool = False
 ) -> Any:
-    """Return the value of a field or member, or None if it does not exist.
+    """Return the value of the field or member `name` in the collection at `key`, or None if it is missing.
 
-    With `peeks`, a large hash value is not loaded, and a `Reference` to it is returned instead. Raises
-    WrongType if the key's type is not `kind`, and ExpiryPending if it has expired by this node's clock, but
-    not yet by cluster time.
+    With `peeks`, a large hash value is returned as a `Reference` instead of being loaded. Raises WrongType if
+    the key's type is not `kind`, or ExpiryPending if the key has expired, but its expiry is not yet logged.
     """
     if key in keyspace.opened.by_key:
         table = kind.open(keyspace, key, flushes=False)
@@ -103,8 +102,8 @@ def set_element(
 ) -> Any:
     """Set the field or member `name` of the collection at `key`. Return its old value, or None if it is new.
 
-    A large old value is returned as a `Reference` to its row. With `keeps_expiry`, a hash field keeps its
-    expiry time. Raises WrongType if the key's type is not `kind`, and TooLarge at the write size limit.
+    A large old value is returned as a `Reference` instead of being loaded. With `keeps_expiry`, a hash field
+    keeps its TTL. Raises WrongType if the key's type is not `kind`, or TooLarge if the write is too large.
     """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         if keeps_expiry:
@@ -142,7 +141,7 @@ def set_element(
 def _update_field(fields: Hash, name: bytes, value: bytes) -> Any:
     """Set a hash field's value, keeping its expiry, and save the hash.
 
-    Return the old value: None for a new field, or a `Reference` if it was stored in its own row.
+    Return the old value, or None for a new field. A large value is not loaded, but returned as a `Reference`.
     """
     if fields.first_expiry_ms:
         before, expires_ms = fields.peek_with_expiry(name)
@@ -162,8 +161,9 @@ def set_elements(
 ) -> list[Any]:
     """Run a batch of single-element HSETs, SADDs or ZADDs. Return 1 for each new element, else 0.
 
-    Command i sets `names[i]` of `keys[i]` to `values[i]`. A batch that reads too much data stops early, with
-    fewer results. Raises WrongType if a key's type is not `kind`, or TooLarge at the write size limit.
+    Command i sets the element `names[i]` of `keys[i]` to `values[i]`. An expensive batch stops early, and
+    returns results only for the commands that ran. Raises WrongType if a key's type is not `kind`, or
+    TooLarge if the write is too large.
     """
     found: list[Any] = []
     work_end = keyspace.work + _WORK_MAX
@@ -212,8 +212,8 @@ def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[by
 def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: Sequence[bytes]) -> list[Any]:
     """Run a batch of single-item LPUSHes or RPUSHes. Return the list length after each push.
 
-    Command i pushes `items[i]` to `keys[i]`. A batch that reads too much data stops early, with fewer
-    results. Raises WrongType if a key is not a list, and TooLarge at the write size limit.
+    Command i pushes `items[i]` to `keys[i]`. An expensive batch stops early, and returns results only for the
+    commands that ran. Raises WrongType if a key is not a list, or TooLarge if the write is too large.
     """
     lengths: list[int] = []
     work_end = keyspace.work + _WORK_MAX
@@ -227,8 +227,8 @@ def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: S
 def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[Any]:
     """Run one LPOP or RPOP for each of `keys`. Return the popped items, with None for a missing list.
 
-    A batch that reads too much data stops early, with fewer results. Raises WrongType if a key is not a list,
-    and TooLarge at the write size limit.
+    An expensive batch stops early, and returns results only for the commands that ran. Raises WrongType if a
+    key is not a list, or TooLarge if the write is too large.
     """
     popped: list[bytes | None] = []
     work_end = keyspace.work + _WORK_MAX
@@ -251,10 +251,10 @@ def pop_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes]) -> list[A
 
 
 def _maybe_put_page(keyspace: Keyspace, key: bytes, record: Record, page: btree.Page) -> bool:
-    """Store `page`, all elements of a small collection, in the row of `key`, and return True.
+    """Store the elements in `page` as the whole collection at `key`, if they fit in one RocksDB value.
 
-    The key keeps the type and expiry in its `record`. A missing key is created as a list. Return False, and
-    store nothing, if the elements are too many or too large for one row.
+    Return True if they were stored. `record` is the key's current state, whose type and expiry are kept. If
+    the key does not exist, it is created as a list.
     """
     row = pack(page)
     if len(row) > btree.SMALL_BYTES_MAX or len(page) > btree.SMALL_COUNT_MAX:

@@ -117,7 +117,7 @@ class Area:
         return meters if self.is_box or meters <= self.east_m else None
 
     def bounds(self) -> Bounds:
-        """Return a bounding box on the finest geohash grid that contains the whole search area."""
+        """Return a bounding box around the search area, in full-precision geohash grid coordinates."""
         longitude, latitude = self.center
         north = self.north_m / _EARTH_RADIUS_M / _DEGREE
         # By the haversine formula, longitudes can differ most at the latitude that is nearest to a pole.
@@ -165,9 +165,9 @@ class _Axis:
     limit: float
 
     def extent(self) -> tuple[int, int]:
-        """Return the first and last column or row of the finest grid that the area may touch.
+        """Return the first and last index of the full-precision geohash cells that the search area spans.
 
-        There is a margin for rounding errors. An area that reaches the grid's edge gets all columns or rows.
+        The range has a margin for rounding errors. It covers the whole axis if the area reaches either end.
         """
         reach = self.reach + 1e-5
         if abs(self.center) + reach >= self.limit:

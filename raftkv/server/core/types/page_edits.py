@@ -1,17 +1,18 @@
-"""Reads or modifies one element of an encoded page, usually without decoding the rest; see `Tree.patch`.
+"""Reads or modifies one element of an encoded B+ tree page, usually without decoding the rest.
 
 The result is the same as after decoding, changing and encoding the page, which takes twice as long. A page of
 a hash, set or sorted set is a MessagePack map:
 
     page     header with the number of elements | name | value | name | value ...
-    string   C4 | length 1 | bytes          or, for 256 bytes and more, C5 | length 2 | bytes
-    value    a string in a hash, C3 in a set, CB | score 8 in a sorted set
+    string   0xC4 | 1-byte length | bytes, or from 256 bytes on: 0xC5 | 2-byte length | bytes
+    value    a string in a hash, true (0xC3) in a set, 0xCB | 8-byte score in a sorted set
 
-If a byte search does not find an encoded name, the element is missing. A match can be a false positive inside
-another name or value. In most pages, however, the byte C4 occurs only at the start of a string, which is
-verified by counting it. All other pages are decoded.
+An element is found by searching the page for its encoded name. To rule out a match inside another name or
+value, the byte 0xC4 must occur only at the start of strings, which is verified by counting it. The few pages
+that fail this check are decoded.
 
-Each function takes an encoded page and its element count. An edit returns the new page, count, and a result.
+Each function takes an encoded page and its element count. An edit returns (new page, new count, result), as
+`Tree.patch` expects.
 """
 
 from __future__ import annotations

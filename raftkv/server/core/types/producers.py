@@ -1,6 +1,7 @@
 """Tracks the messages that producers added to a stream so that XADD IDMP can deduplicate retries.
 
-Each message has three elements in the stream's `messages` tree:
+Each message has three records in the stream's `messages` B+ tree. Below, `|` is concatenation, `producer` and
+`message` are the ids sent by the client, and `serial` numbers the messages in order of arrival.
 
     key                              array               purpose
     ------------------------------   -----------------   -----------------------------------
@@ -27,9 +28,9 @@ _REMOVED_MAX: Final = 4
 
 
 class Producers:
-    """The idempotent IDs that one stream retains for each producer so that XADD IDMP can detect a retry.
+    """Tracks the message ids that producers recently sent to a stream so that XADD IDMP can detect retries.
 
-    Expiry is evaluated at `now_ms`. After a change, the caller must save the stream.
+    Ids that have expired by `now_ms` are ignored. After a change, the caller must save the stream.
     """
 
     def __init__(self, stream: Stream, now_ms: int) -> None:

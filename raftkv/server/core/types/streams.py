@@ -1,17 +1,17 @@
 """The stream data type for command handlers: entries, consumer groups and pending entries lists.
 
-A stream is always stored like a large collection: its key holds a header (`Head`) with the roots of four to
-six B+ trees and the `StreamCounters`. Each tree element is a key followed by a MessagePack array.
+A stream's Redis key holds its counters and the roots of four to six B+ trees. Each tree element is a key
+followed by a MessagePack array. Below, `|` is concatenation, and a tag identifies a group or consumer.
 
-    tree      key                        array
-    -------   ------------------------   -----------------
-    entries   id                         fields and values
-    names     00 | name                  ConsumerGroup
-              group's tag | name         Consumer
-    pending   group's tag | id           Delivery
-    owned     consumer's tag | id        empty
-    by_time   group's tag | time_key     empty
-    messages  see `producers`
+    tree      key                                          array
+    -------   ------------------------------------------   -----------------
+    entries   entry id                                     fields and values
+    names     zero byte | group name                       ConsumerGroup
+              group tag | consumer name                    Consumer
+    pending   group tag | entry id                         Delivery
+    owned     consumer tag | entry id                      empty
+    by_time   group tag | delivery time, order | entry id  empty
+    messages  XADD IDMP state; see the `producers` module
 
 The last two trees are created on first use.
 
@@ -389,7 +389,7 @@ class Stream(List):
             self.owned.put(delivery.consumer_tag + entry_id)
 
     def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
-        """Mark an entry as pending, unowned and immediately claimable, with a delivery count of `count`."""
+        """Release an entry like XNACK: leave it pending with no consumer and the delivery count `count`."""
         self.deliver(group, entry_id, Delivery(b"", group.unassigned.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
@@ -431,7 +431,7 @@ class Stream(List):
         return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
 
     def oldest_delivery_ms(self, group: ConsumerGroup) -> int | None:
-        """Return the earliest time in the group's delivery time index, or None if the index is empty."""
+        """Return the earliest delivery time of the pending entries in the time index of `group`, or None."""
         if not (ranks := self.delivered_until(group, INT64_MAX)):
             return None
         shifted_ms: int = TIME_KEY.unpack_from(self.by_time.at(ranks.start), len(group.tag))[0]
@@ -471,7 +471,10 @@ class Stream(List):
         return any(entry_id > each.last_id or each.tag + entry_id in self.pending for each in self.groups())
 
     def remove_unreferenced(self, count: int, *, end_id: bytes | None) -> None:
-        """Remove up to `count` of the oldest entries acknowledged by all groups, below `end_id` if given."""
+        """Remove up to `count` of the oldest entries that every consumer group has read and acknowledged.
+
+        If `end_id` is given, only entries with lower ids are removed.
+        """
         groups = list(self.groups())
         end = self.entries.rank_of(min(group.last_id for group in groups) + AFTER)
         if end_id is not None:

@@ -30,7 +30,8 @@ _skip_msgpack: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
 def decode_json(text: bytes, null: object) -> Any:
     """Decode a JSON array or object for `cjson.decode`, as a list or dict that can become a Lua table.
 
-    `null` replaces JSON's null. Return None for large, invalid or unusual input, which cjson.lua decodes.
+    JSON nulls become `null`. Return None if the input is large, invalid or an edge case such as `-0`. The
+    caller then falls back to the slower decoder written in Lua.
     """
     if len(text) > JSON_BYTES_MAX or _NEGATIVE_ZERO.search(text):
         return None

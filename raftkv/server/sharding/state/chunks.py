@@ -1,10 +1,10 @@
-"""Builds the chunks of a slot migration, which carry the slots' rows and any later changes to them.
+"""Builds the batches (chunks) in which a slot migration sends the slots' data and any later changes to it.
 
-A chunk depends only on committed state and on the target's copy position, so a deposed leader can safely keep
-sending, and a new leader resumes the same copy.
+A chunk depends only on committed state and on how much the target shard has received, so a deposed leader can
+safely keep sending, and a new leader resumes the same copy.
 
-Row keys are sent without the byte that identifies their database, because after SWAPDB that byte may differ
-between the shards.
+RocksDB keys are sent without the byte that identifies their database, because after SWAPDB that byte may
+differ between the shards.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
 
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
-    """Return the RocksDB key for `short_key`, which a slot migration sent without its database number."""
+    """Rebuild a full RocksDB key by inserting the database number `physical_db` into `short_key`."""
     return (
         bytes((layout.LARGE_VALUES if short_key[0] == _SENT_LARGE else short_key[0], physical_db))
         + short_key[1:]
@@ -160,9 +160,9 @@ def is_full(chunk: Chunk) -> bool:
 
 
 def growth_bytes(stored: Keyspace, chunk: Chunk) -> int:
-    """Return how much storing `chunk` would increase the target's data size, for the `maxmemory` check.
+    """Return how many bytes the migrated data in `chunk` would add to `stored`, for the `maxmemory` check.
 
-    A collection's full size is counted with its key row, even if its elements arrive later.
+    A collection's full size is counted when its key arrives, even if its elements come in later chunks.
     """
     physical_db = stored.database_map.of(0)
     grown_bytes = 0
@@ -183,12 +183,12 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 def _changed_keys(
     stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, available_bytes: int
 ) -> Iterator[bytes | None]:
-    """Yield the keys of the rows that a slot migration must resend because they were modified.
+    """Yield the RocksDB keys that a slot migration must resend, because they changed after being copied.
 
-    Reads about `available_bytes` of the Raft log, starting at `position`, the target shard's progress. For
-    each log entry, yields the already copied row keys that it changed (without the database byte), then None.
+    The keys come from about `available_bytes` of the Raft log, starting at `position`, the target shard's
+    progress. They omit the database number. A None marks the end of each log entry.
 
-    Raises Compacted if a required entry is no longer in the log, and _Flushed if one cleared the database.
+    Raises Compacted if a required entry has left the log, or _Flushed if an entry cleared the database.
     """
     physical_db = stored.database_map.of(0)
     table_starts = [bytes((table, physical_db)) for table in _TABLES]

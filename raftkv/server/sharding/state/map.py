@@ -140,12 +140,12 @@ class SlotMap:
 
     @property
     def own_number(self) -> int:
-        """This node's shard number. 0 until the map has this node's slot table."""
+        """This node's shard number, or 0 until the node has loaded its shard's sharding state."""
         return 0 if self.own_table is None else self.own_table.shard
 
     @property
     def shard_list(self) -> ShardList:
-        """The latest known shard list: the stored list or the one reported by shard 1, whichever is newer."""
+        """The list of all shards in the cluster: this shard's copy or shard 1's, whichever is newer."""
         first = self._reports.get(FIRST_SHARD)
         tables = (self.own_table, first and first.table)
         lists = [table.shard_list for table in tables if table]
@@ -183,7 +183,7 @@ class SlotMap:
     def add(self, reports: list[ShardReport]) -> None:
         """Update the known members and slots of other shards from their status `reports`.
 
-        A report is ignored if a newer one is known, or if its Raft group does not match the shard list.
+        A report is ignored if it is out of date, or is not from the Raft group registered for that shard.
         """
         by_number = {report.table.shard: report for report in reports if report.table}
         for number in sorted(by_number.keys() - {self.own_number}):  # shard 1's list validates the rest

@@ -162,9 +162,9 @@ class Drop(Struct, array_like=True, tag=True):
 
 
 class Relayed(Struct, array_like=True, tag=True):
-    """A slot migration write triggered by another shard's message, with that shard's number and cluster id.
+    """A slot migration `step` triggered by a message from another shard, tagged with the sender's identity.
 
-    The write is rejected if `raftkv shard repair` has since replaced the sender's Raft group.
+    The step is rejected if `raftkv shard repair` has since replaced the sender's Raft group.
     """
 
     sender: int
@@ -209,9 +209,10 @@ decode_receipt: Final = msgpack.Decoder(Receipt).decode
 
 
 def command_of(step: Step) -> list[bytes]:
-    """Encode `step`, a change to the shard's slot table or migration state, as an internal write command.
+    """Encode `step`, a change to the shard's sharding state, as a command to submit through Raft.
 
-    It replies with an error or OK, except that `Start` returns the new epoch, and `Chunk` the copy progress.
+    On success, the command replies OK, except that a `Start` step returns the new migration's epoch, and a
+    `Chunk` step returns how much data the shard has received.
     """
     return [STEP_COMMAND.name, msgpack.encode(step)]
 
@@ -312,19 +313,19 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
 
 
 def is_successor(new: ShardList, old: ShardList) -> bool:
-    """True if the shard list `new` is a later revision than `old`, and both agree on shard 1's group id.
+    """True if `new` may replace `old` as the list of the cluster's shards.
 
-    Only `raftkv shard repair` may replace the Raft group of shard 1.
+    It must be a later revision that names the same Raft group as shard 1, which only a repair may change.
     """
     first_ids = {first.cluster_id for each in (new, old) if (first := each.find(FIRST_SHARD))}
     return new.revision > old.revision and len(first_ids) == 1
 
 
 def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
-    """Return a copy of the slot `table` with its shard list set to `shard_list`.
+    """Return a copy of the slot `table` with `shard_list` as its list of the cluster's shards.
 
-    If the new list replaces the Raft group that is migrating slots to this shard, that migration is dropped,
-    because its progress refers to the old group's log.
+    An incoming slot migration is dropped if its source shard has a different Raft group in the new list,
+    because the migration's progress refers to the old group's log.
     """
     if table.incoming is not None:
         sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
@@ -395,9 +396,10 @@ def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Rep
 
 
 def finish(keyspace: Keyspace, table: SlotTable, move: Move, arrived_ms: int) -> Reply:
-    """On the source shard, end the migration `move`, which reached the target by cluster time `arrived_ms`.
+    """On the source shard, record that the slot migration `move` is complete, and return OK.
 
-    Return TRYAGAIN until this shard's time passes `arrived_ms`. Otherwise a restore could lose the slots:
+    `arrived_ms` is the time at which the target confirmed that it had all data. Return TRYAGAIN until this
+    shard's clock has passed it. Without this wait, a point-in-time restore could lose the slots:
 
     1. The target's clock is ahead. It logs the last chunk at 10:00:02.
     2. The source finishes at 10:00:00, and purges the rows.
@@ -418,11 +420,11 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 
 
 def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
-    """On the target shard of a slot migration, store the rows in `chunk`. Return the copy's progress.
+    """On the target shard of a slot migration, store the data in `chunk`, and return an acknowledgment.
 
     A chunk is ignored unless it starts where the previous one ended. After the last chunk, the shard starts
-    serving the slots. The last chunk is accepted only once this shard's clock has passed the chunk's
-    timestamp, so that keys that expired on the source cannot reappear.
+    serving the slots. That chunk is also ignored until this shard's clock passes the source's timestamp in
+    the chunk, so that keys that expired on the source cannot reappear.
     """
     move = chunk.move
     if is_done(table, move):
@@ -462,10 +464,10 @@ def is_done(table: SlotTable, move: Move) -> bool:
 
 
 def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
-    """True if this shard cannot start receiving the slots of `move` yet.
+    """True if this shard cannot start receiving the slot migration `move` yet.
 
-    This is the case while it is receiving another migration, still has leftover rows in these slots, or has
-    not finished its own outgoing migration of any of them.
+    This is the case while it is receiving another migration, has yet to delete old data in the same slots, or
+    is still migrating any of those slots away.
     """
     # Slots can be migrated back before their arrival was acknowledged. Finishing the old migration afterward
     # would lower the slots' epoch, and the shard could accept their return twice.
@@ -484,8 +486,8 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> None:
     """Take this shard out of service if it was rolled back, or if another Raft group has taken its place.
 
-    The evidence is another shard's slot table, in `step`. This shard keeps all its data. Blocked clients and
-    subscribers are treated as if their slots had migrated.
+    This is decided by comparing this shard's slot `table` with another shard's, which is in `step`. No data
+    is deleted. Blocked clients and subscribers are treated as if their slots had migrated away.
     """
     if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
         stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
@@ -495,7 +497,7 @@ def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> No
 def flush_shard(keyspace: Keyspace) -> None:
     """Delete all keys in the selected database, and drop the partial copy of an incoming slot migration.
 
-    Raises CommandError if the shard has no slot table, or has stopped serving slots that it is still sending.
+    Raises CommandError if the shard is uninitialized, or an outgoing migration can no longer be canceled.
     """
     table = read_table(keyspace)
     if table is None:  # these keys predate the `shard` setting

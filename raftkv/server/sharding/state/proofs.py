@@ -28,9 +28,9 @@ NEW_MS: Final = 24 * 3_600_000
 
 
 def table_for_peers(table: SlotTable) -> SlotTable:
-    """Return a compact copy of the slot `table`, from which other shards can detect that they are stale.
+    """Return a compact copy of the slot `table` to send to other shards.
 
-    The copy omits node addresses, finished migrations, and the shard list's own copy of the slot owners.
+    It omits the details, such as node addresses, that they do not need to check if their own table is stale.
     """
     shards = tuple(replace(shard, nodes=()) for shard in table.shard_list.shards)
     return replace(table, shard_list=replace(table.shard_list, shards=shards, claims=()), ended=())
@@ -41,9 +41,9 @@ def find_proof(
 ) -> Proof | None:
     """Decide whether this shard must stop, by comparing its slot table `own` with another shard's, `peer`.
 
-    Return the reason if this shard was rolled back, was replaced, or is a second shard 1. Otherwise return
-    None. `owned` are the slots that this shard serves. `is_first_down` is True if the peer was trying to
-    reach shard 1, and gets no response from the Raft group that it has registered under that number.
+    Return the reason if this shard was rolled back, was replaced, or duplicates an existing shard 1.
+    Otherwise return None. `owned` are the slots that this shard serves. `is_first_down` means that the peer
+    is trying to reach shard 1, but the Raft group that it knows as shard 1 is not responding.
     """
     # The ids that each list has for the other shard's number.
     id_there = peer.shard_list.id_of(own.shard)

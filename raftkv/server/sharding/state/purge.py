@@ -1,4 +1,4 @@
-"""Deletes the rows of slots that a shard is not serving, sending or receiving."""
+"""Deletes the data that slot migrations leave behind in hash slots that a shard does not own."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 class Purge:
-    """Deletes the leftover rows of slots that migrated away, or whose incoming migration was dropped.
+    """Deletes the data left on a shard after slots migrated away, or after an incoming migration was aborted.
 
-    It deletes row by row, because range deletes would slow all later reads.
+    It deletes one RocksDB key at a time, because range deletes would slow all later reads.
     """
 
     def __init__(self) -> None:
@@ -33,9 +33,9 @@ class Purge:
         self._ranges: list[Range] = []
 
     def find_work(self, keyspace: Keyspace) -> bool:
-        """True if any rows remain to be deleted in slots that the shard is not serving, sending or receiving.
+        """True if the shard has data to delete in slots that it is not serving, sending or receiving.
 
-        Also skips empty key ranges so that the next call to `run` starts at such rows.
+        As a side effect, the deletion cursor advances past key ranges that are already empty.
         """
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership
@@ -47,7 +47,7 @@ class Purge:
         return bool(self._ranges)
 
     def run(self, keyspace: Keyspace, count_max: int) -> None:
-        """Delete up to `count_max` rows of slots that the shard is not serving, sending or receiving."""
+        """Delete up to `count_max` RocksDB keys that slot migrations left behind on this shard."""
         read_bytes = 0
         while self.find_work(keyspace):
             keyspace.db = 0

@@ -75,10 +75,10 @@ def begin_relocation(keyspace: Keyspace) -> None:
 
 
 def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
-    """Return the row key prefix of a collection's B+ tree pages if they are under the wrong hash slot.
+    """Return the RocksDB key prefix of a collection's elements if they are in the wrong hash slot, else None.
 
-    A RENAME before sharding leaves the pages under the old name's slot. Return None if the pages are in the
-    same slot as the key, or if the value has no pages.
+    The arguments are the collection's RocksDB key, type and stored value. Elements end up in the wrong slot
+    if a large collection is renamed before the cluster is sharded.
     """
     head = head_of(kind, value)
     return None if head is None or head.prefix[:2] == row_key[2:4] else head.prefix
@@ -96,9 +96,9 @@ def note_renamed(keyspace: Keyspace, key: bytes) -> None:
 
 
 def relocate(keyspace: Keyspace) -> None:
-    """Move the next batch of renamed collections' elements to the hash slots of their new key names.
+    """Move one batch of misplaced collection elements to the hash slot of their key, if any are left.
 
-    Do nothing if all elements have been moved. Database 0 must be selected.
+    A RENAME before sharding leaves elements in the slot of the old name. Database 0 must be selected.
     """
     if (state := read_relocation(keyspace)) is None:
         return
@@ -215,6 +215,6 @@ class _Step:
 
 
 def _head_with(prefix: bytes, record: Record) -> Head | None:
-    """Return the header of the collection in `record` if its RocksDB key prefix is `prefix`, else None."""
+    """Return the metadata of the collection `record` if its elements are stored under `prefix`, else None."""
     head = head_of(record.kind, record.value)
     return head if head is not None and head.prefix == prefix else None

@@ -63,7 +63,7 @@ def claims_without(number: int, first: SlotTable, reported: list[SlotTable]) -> 
 def without(shard_list: ShardList, number: int, claims: tuple[Claim, ...]) -> ShardList:
     """Return `shard_list` without shard `number`, or unchanged if that shard is not marked for removal.
 
-    `claims` gives the current owner of every slot, and is saved in the new list.
+    The new list also records `claims`, the owner of every slot at the time of the removal.
     """
     if number not in shard_list.leaving:
         return shard_list

@@ -112,10 +112,10 @@ RepairStep = SurveyRequest | SharedCopyRequest | Fence | Settle
 
 
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
-    """Return `surveys`, the states reported by the shards, sorted by number and with replacements marked.
+    """Sort the shards' status reports, `surveys`, by shard number, and mark replacements as needing repair.
 
-    A replacement is a new Raft group started in place of a lost shard: its shard list is empty, and it is in
-    no other shard's list. It is marked so that `raftkv shard repair` treats it as restored from a backup.
+    A replacement is an empty Raft group that was started in place of a lost shard. It is recognized because
+    it has no record of any shard, and no shard has a record of it.
     """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
     return [
@@ -127,10 +127,10 @@ def classified(surveys: Sequence[Survey]) -> list[Survey]:
 
 
 def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
-    """Plan the next steps of a repair, as (shard number, step) in order. Empty if no shard needs repair.
+    """Plan the next steps of `raftkv shard repair`, as ordered (shard number, step) pairs. Empty when done.
 
-    `surveys` has the state of every shard, as returned by `classified`. After a failed step, and after the
-    last step, the caller must fetch these states again. Raises RepairRefused if the shards do not form one
+    `surveys` has the state of every shard, prepared by `classified()`. When a step fails or all steps have
+    run, the caller must fetch new surveys and plan again. Raises RepairRefused if the shards do not form one
     repairable cluster.
     """
     shard_list = new_list(surveys)
@@ -148,11 +148,11 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
 
 
 def known_shards(surveys: Sequence[Survey]) -> ShardList:
-    """Determine which shards the cluster has, from each shard's copy of the shard list.
+    """Return the most reliable list of the cluster's shards, for `raftkv shard repair`.
 
-    `surveys` has the state of each shard, sorted by number. Normally shard 1's copy is returned. If shard 1
-    itself needs repair, all copies are merged. Where they disagree, shards that need no repair take
-    precedence, and then the newer copy wins.
+    `surveys` has each shard's state, including its copy of the list, sorted by shard number. Shard 1's copy
+    is used unless shard 1 needs repair. In that case all copies are merged, preferring those of healthy
+    shards, and then newer ones.
     """
     running = [each.table for each in surveys if not each.is_restored]
     if running and running[0].shard == FIRST_SHARD:
@@ -171,11 +171,10 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Build the new shard list for `raftkv shard repair` from `surveys`, the state reported by each shard.
+    """Return the list of shards that the cluster will have after `raftkv shard repair`.
 
-    The list has one entry per survey, and a higher revision than any list that these shards have stored.
-
-    Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
+    `surveys` has the state reported by each shard. The new list has a higher revision than any that they have
+    stored. Raises RepairRefused if a shard is missing, was removed, or is still served by another Raft group.
     """
     known = known_shards(surveys)
     by_number = {each.group.number: each for each in surveys}
@@ -207,9 +206,10 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
 
 
 def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement, ...]:
-    """Return a record of each old Raft group that this shard repair or an earlier one has replaced.
+    """Return all Raft groups that `raftkv shard repair` has replaced, in this run or in earlier ones.
 
-    `surveys` has the state of each shard. New records get `revision`, the revision of the new shard list.
+    `surveys` has each shard's state. Groups replaced in this run are tagged with `revision`, the new version
+    number of the cluster's list of shards.
     """
     # Ignore the lists in restored backups. A backup may have been restored as a second cluster, in which case
     # the groups that it lists still serve the original.
@@ -223,9 +223,10 @@ def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement
 
 
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
-    """Compute the owner and epoch of every slot, to be stored by the restored shards.
+    """Decide which shard owns each slot after some shards were restored from backups.
 
-    `surveys` has the state of all shards, of which at least one must be restored. The rules are:
+    `surveys` has the state of all shards, of which at least one must be restored. Each ownership record has
+    an epoch, a version number that every migration of the slot increases. The rules are:
 
     1. If the intact shards say that one of them owns the slot, it stays there. A backup cannot override
        this, because it may predate an earlier restore and have epochs that are no longer valid.
@@ -268,8 +269,8 @@ def _open_moves(
     `running` are the slot tables of the shards that need no repair. `restored` are the numbers of the shards
     restored from backups, and `all_claims` are all known slot ownership records.
 
-    Return ownership records that assign the delivered slots to their targets, and a dict that maps (slot,
-    source shard) to the migration's epoch for every other outgoing migration in `running`.
+    Return (delivered, pending). `delivered` has ownership records that assign those slots to their targets.
+    `pending` covers all other unfinished migrations, and maps (slot, source shard) to the migration's epoch.
     """
     # One arrived slot proves that the whole migration arrived: the target may have passed on only some slots.
     newest = _by_slot(all_claims)
@@ -363,9 +364,9 @@ def read_step(text: bytes) -> Fence | Settle:
 
 
 def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
-    """Encode a `step` of `raftkv shard repair` as an internal write command for the shard `group`.
+    """Encode a `step` of `raftkv shard repair` as a command to submit to the Raft group `group`.
 
-    Steps that read state reply with JSON. Steps that change it reply with 1, or with 0 if they are stale.
+    The command replies with JSON if the step only reads. Otherwise it replies 1, or 0 if the step is stale.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
 
@@ -406,9 +407,10 @@ REPAIR_COMMAND: Final = CommandSpec(
 
 
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
-    """Store the repaired shard list from `step` so that this shard rejects messages from replaced groups.
+    """Store the list of shards from the repair `step` so that this shard rejects the replaced Raft groups.
 
-    Nothing changes if the stored list is at least as new. Return True if the two lists are now equal.
+    Return True if that list is now stored. Return False, and change nothing, if `table` already has a
+    different list that is at least as new. `owned` are the slots that the shard serves.
     """
     if step.shard_list.revision <= table.shard_list.revision:
         return step.shard_list == table.shard_list
@@ -425,8 +427,8 @@ def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) 
 def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
     """Complete the repair of a restored shard: store the slot owners in `step`, and resume serving slots.
 
-    Return 1 on success, 0 if the shards' Raft groups have changed since `step` was planned, or TRYAGAIN while
-    leftover rows are still being moved or deleted. Slots that now belong to other shards are purged later.
+    Return 1 on success, 0 if a shard's Raft group has changed since `step` was planned, or TRYAGAIN if
+    background cleanup must finish first. Data in slots that now belong to other shards is deleted later.
     """
     if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored in the meantime
         return 0

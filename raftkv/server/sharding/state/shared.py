@@ -111,9 +111,9 @@ def has_functions(keyspace: Keyspace) -> bool:
 
 
 def has_own_rows(keyspace: Keyspace) -> bool:
-    """True if a Raft group has users, cluster settings or functions.
+    """True if `keyspace` contains any ACL users, cluster settings or Lua functions.
 
-    Such a group cannot become a new shard, because shard 1's copy would overwrite them.
+    If so, its Raft group cannot join a cluster as a new shard, because joining would overwrite them.
     """
     ranges = (
         (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST),

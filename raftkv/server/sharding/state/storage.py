@@ -18,13 +18,13 @@ from raftkv.server.sharding.state.table import SharedVersion, SlotTable, read_ta
 
 
 class StoredShard:
-    """Gives the executor access to the shard's stored state, and caches the slot table in memory.
+    """Gives the command executor access to the stored sharding state, such as which shard owns each slot.
 
     Implements `ShardStorage`, which documents the methods.
     """
 
     def __init__(self, settings: ServerSettings, group_id: bytes) -> None:
-        """Start with no slot table cached. `group_id` is the cluster id of this node's Raft group."""
+        """Create the accessor for the sharding state of this node's Raft group, whose id is `group_id`."""
         self._settings = settings
         self._group_id = group_id
         self._purge = Purge()

@@ -1,15 +1,15 @@
-"""A shard's persistent record of slot ownership and of the other shards, stored as MessagePack:
+"""A shard's persistent record of slot ownership and of the other shards.
 
-    09 | 00   ->  the ranges of slots that the shard serves; see `keyspace.ownership`
-    09 | 01   ->  `SlotTable`
-    09 | 02   ->  the `CopyPosition` of the incoming migration
+It is stored as MessagePack under these two-byte RocksDB keys, which exist only in a sharded cluster:
 
-A cluster without these rows is not sharded.
+    09 00   the ranges of slots that the shard serves; see `keyspace.ownership`
+    09 01   the owners of all slots, and the list of shards (`SlotTable`)
+    09 02   the progress of the incoming slot migration (`CopyPosition`)
 
 Invariants:
 * At most one shard serves a slot.
-* A slot's epoch in a shard's table increases when the shard starts sending the slot or finishes receiving it.
-  Only a restore can decrease it.
+* A slot's epoch (its ownership version) in a shard's table increases when the shard starts sending the slot
+  or finishes receiving it. Only a restore can decrease it.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ class Ended(Struct, frozen=True, array_like=True):
 class CopyPosition(Struct, frozen=True, array_like=True):
     """How much of a slot migration the target shard has received.
 
-    The source scans the slots' rows in order, and resends rows that its Raft log later changes. `cursor` is
-    the progress of the scan. `index` and `logged_key` are the progress through the log.
+    The source scans the slots' RocksDB keys in order, and follows its Raft log to resend keys that change.
+    `cursor` is the position of the scan. `index` and `logged_key` are the position in the log.
     """
 
     # Invariant: the target's copy of a row before `cursor` differs from the source's row only if the source's
@@ -88,7 +88,7 @@ class CopyPosition(Struct, frozen=True, array_like=True):
 
 
 class Claim(Struct, frozen=True, array_like=True):
-    """A record of which shard owns the slots [first, end). `epoch` is a version that migrations increase."""
+    """A record of which shard owns the slots [first, end). Each migration gives them a higher `epoch`."""
 
     first: int
     end: int
@@ -135,9 +135,9 @@ class ListedShard(Struct, frozen=True, array_like=True):
 
 
 def group_id_of(cluster_id: bytes) -> bytes:
-    """Return the Raft group id, which is the fixed-length prefix of a shard's `cluster_id`.
+    """Extract the Raft group id from a shard's id, `cluster_id`.
 
-    The two are equal unless the shard was ever stopped as stale or replaced, which appends a random suffix.
+    A shard's id is its Raft group id, plus a random suffix if the shard was stopped as stale or replaced.
     """
     return cluster_id[:CLUSTER_ID_BYTES]
 
@@ -145,7 +145,7 @@ def group_id_of(cluster_id: bytes) -> bytes:
 class Replacement(Struct, frozen=True, array_like=True):
     """Records that `raftkv shard repair` replaced a shard's old Raft group, whose id was `cluster_id`.
 
-    `revision` is the first revision of the shard list that has the new group.
+    `revision` is the first version of the cluster's list of shards that names the new group.
     """
 
     cluster_id: bytes
@@ -195,7 +195,7 @@ class SharedVersion(Struct, frozen=True, array_like=True):
     number: int
 
     def includes(self, other: SharedVersion) -> bool:
-        """True if this version of the users and settings is `other` or later, with the same cluster id."""
+        """True if this version is the same as `other` or newer. False if their cluster ids differ."""
         return self.cluster_id == other.cluster_id and self.number >= other.number
 
 
@@ -230,10 +230,10 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return None if self.stop is None else self.stop.proof.kind
 
     def id_in(self, group_id: bytes) -> bytes:
-        """Return the current id of the shard, given the id of the Raft group that stores this table.
+        """Return the id by which this shard identifies itself, given the id of the Raft group that runs it.
 
-        This is normally the table's `cluster_id`. A shard gets a new id when it is taken out of service as
-        stale or replaced. If the table was restored into another Raft group, the result is `group_id`.
+        This is normally `self.cluster_id`. It is `group_id` if the data was restored into a new Raft group,
+        and a newly assigned id if the shard was taken out of service as stale or replaced.
         """
         own_id = self.cluster_id if self.stop is None else self.stop.next_id
         return own_id if group_id_of(own_id) == group_id else group_id
@@ -311,9 +311,9 @@ def read_table(keyspace: Keyspace) -> SlotTable | None:
 
 
 def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion | None:
-    """Return the version of the users and cluster settings in `keyspace`, whose slot table is `table`.
+    """Return the version of this shard's copy of the ACL users and cluster settings.
 
-    None without a table, or if the shard has not yet copied them from shard 1.
+    Return None if the shard is not initialized (`table` is None), or has yet to copy them from shard 1.
     """
     if table is None or table.shard != FIRST_SHARD:
         return None if table is None else table.copied
