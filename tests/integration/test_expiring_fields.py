@@ -66,7 +66,7 @@ def test_fields_that_expire_simultaneously_cause_no_election(tmp_path: Path, has
                 assert wire.call("HINCRBY", key, "kept", 1) == len(answer_times) + 1
                 assert (follower.call("HLEN", key), follower.call("HGET", key, 7)) == (1, None)
                 answer_times.append(time.monotonic() - asked)
-                return int(leader.fields("INFO", "stats")["expired_subkeys"])
+                return int(leader.fields("INFO", "stats").get("expired_subkeys", 0))
 
             def wait_for_more_than(count: int) -> None:
                 wait_until(lambda: removed_count() > count, "more fields are removed")
