@@ -1,5 +1,5 @@
 """`raftkv up`: runs a whole cluster on one machine.
 
-Start with `supervisor`. It chooses the `ports`, writes the nodes' settings into a `directory`, and keeps one
-`process` running for each node.
+Read `supervisor` first. It uses `ports` to choose the ports, `directory` to write the nodes' settings, and
+`process` to keep each node running.
 """

@@ -2,9 +2,9 @@
 
 If the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
-After a clock fault (`clock_drift`), reads use ReadIndex instead of the lease until the clock has been stable
-for ten seconds, and the node honors a leader's lease for twice as long. After a clock jump, it does not vote
-for an election timeout, because the time since its last contact with the leader is unknown.
+If the clock drifts or jumps, reads use ReadIndex instead of the lease until the clock has been stable for ten
+seconds, and the node honors a leader's lease for twice as long. After a jump, it also waits one election
+timeout before voting, because the time since its last contact with the leader is unknown.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class DiskPressure(IntEnum):
 
 @dataclass(slots=True)
 class DiskUsage:
-    """The free and total space of a disk, and the space that the node is about to need."""
+    """The free and total space of a disk, and the space needed for upcoming flushes and compactions."""
 
     free_bytes: int
     disk_bytes: int

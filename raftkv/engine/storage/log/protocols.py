@@ -38,9 +38,10 @@ class AnyLogStore(Protocol):
         """Fsync the log position saved by `mark_synced`. May run on a thread. Raises StorageFailure."""
 
     def reclaim(self, is_low: bool = False, /) -> None:
-        """Free the disk space of compacted entries. `is_low` means that the disk is low on space.
+        """Free the disk space of compacted entries. Blocks; may run on a thread.
 
-        Blocks; may run on a thread. Raises StorageFailure.
+        If `is_low`, the disk is nearly full, so background work that needs space may be paused. Raises
+        StorageFailure on an I/O error.
         """
 
     def size_bytes(self) -> int:
