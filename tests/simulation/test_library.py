@@ -235,6 +235,7 @@ async def test_replica_that_was_away_gets_a_snapshot(
     assert await cluster[away].read(Bank.counted) == 300
 
 
+@pytest.mark.slow
 async def test_leader_can_be_removed_while_a_follower_is_slow(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     leader = await cluster.leader()

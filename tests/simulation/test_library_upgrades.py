@@ -61,6 +61,7 @@ async def pay(client: Any, number: int, payment: object) -> int:
             return await client.once(str(number)).apply(Old.pay, payment)
 
 
+@pytest.mark.slow
 async def test_a_new_field_stops_no_replica_and_survives_a_rollback(simulation: Simulation) -> None:
     cluster = await simulation.start([New, Old, Old])
     while await cluster.leader() != 1:

@@ -144,6 +144,7 @@ async def test_a_leader_that_hits_corruption_is_replaced_and_its_watchers_contin
     assert await anext(counts) == 2
 
 
+@pytest.mark.slow
 async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) -> None:
     cluster, (leader, victim, _) = await started(simulation)
     await cluster.crash(victim)
@@ -156,6 +157,7 @@ async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) 
     assert await count_at(cluster[victim]) == 2
 
 
+@pytest.mark.slow
 async def test_without_auto_rejoin_a_corrupt_replica_does_not_start(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation, auto_rejoin=False)
     await corrupt_log(cluster, victim)
@@ -163,6 +165,7 @@ async def test_without_auto_rejoin_a_corrupt_replica_does_not_start(simulation: 
     await cluster.wipe(victim)
 
 
+@pytest.mark.slow
 async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -400,6 +403,7 @@ async def test_a_rejoin_does_not_bring_back_a_removed_replica(simulation: Simula
     await rejoined(cluster, victim, victim)
 
 
+@pytest.mark.slow
 async def test_a_removed_replica_waits_outside_and_is_added_again_any_number_of_times(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,6 +127,7 @@ async def test_a_leader_whose_command_hits_corruption_resyncs_and_its_watchers_c
     assert await anext(counts) == 1
 
 
+@pytest.mark.slow
 async def test_a_read_that_hits_corruption_can_be_retried(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     flip_bit(largest_table(state_of(cluster[victim])))
@@ -159,6 +160,7 @@ async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
         cluster[victim].read_stale(lambda book: book.count)
 
 
+@pytest.mark.slow
 async def test_a_replica_that_differs_from_the_majority_resyncs(simulation: Simulation) -> None:
     cluster, (leader, victim, other) = await filled(simulation)
     store = cluster[victim]._engine.disks.kv_store
@@ -248,6 +250,7 @@ async def test_a_corrupt_leader_needs_no_snapshot_to_replace_the_end_of_a_log(si
     assert await cluster[victim].read(Book.checked_count) == 30
 
 
+@pytest.mark.slow
 async def test_corrupt_states_are_kept_until_a_healthy_replica_returns(simulation: Simulation) -> None:
     cluster, (healthy, *victims) = await filled(simulation)
     await cluster.crash(healthy)

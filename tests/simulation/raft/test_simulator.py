@@ -41,6 +41,7 @@ def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None
     healthy(RunSpec(seed, node_count, steps=by_effort(quick=2_000, ci=6_000)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("seed", seeds(8, first=1))
 def test_every_property_holds_under_membership_churn(seed: int, node_count: int) -> None:

@@ -393,6 +393,7 @@ def count_script_runs(cluster: Cluster) -> list[object]:
     return runs
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("ending", ["stays", "leaves", "its node restarts"])
 def test_queued_calls_of_an_endless_script_are_rejected(node_id: int, ending: str) -> None:

@@ -90,6 +90,7 @@ def test_a_leader_on_one_side_of_a_bridge_stays() -> None:
     _require_unmoved(stage, leader)
 
 
+@pytest.mark.slow
 def test_the_hub_of_a_star_becomes_the_leader() -> None:
     """All nodes are connected only to C.
 

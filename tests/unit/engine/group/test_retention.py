@@ -262,6 +262,7 @@ def test_a_long_log_is_dropped_and_freed_step_by_step(monkeypatch: pytest.Monkey
     assert len(group.reclaims) == 4, "again each second: there may have been no space before"
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_retained_log() -> None:
     group = Group()
     group.state_bytes = 4_000_000

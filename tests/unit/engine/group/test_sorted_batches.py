@@ -57,6 +57,7 @@ def test_clients_keep_their_databases() -> None:
     assert replies_of(clients) == [1, 1, 2, 1, 2, 1]
 
 
+@pytest.mark.sampled
 @at_any_node
 @pytest.mark.parametrize("loses_leader", [False, True])
 @pytest.mark.parametrize("where", ["inside runs", "between runs"])

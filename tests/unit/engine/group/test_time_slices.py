@@ -350,6 +350,7 @@ def write_after_a_freeze(frozen_ms: int) -> int:
     return done_count
 
 
+@pytest.mark.slow
 def test_no_write_overtakes_a_parked_one() -> None:
     assert write_after_a_freeze(2000) == PUSHES_COUNT + 1
 

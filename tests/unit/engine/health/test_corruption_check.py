@@ -169,6 +169,7 @@ def test_a_slow_node_is_neither_blamed_nor_verified(
     assert (result.verified, result.differing) == ({1, 2, 3} - {node_id}, set())
 
 
+@pytest.mark.slow
 def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
     """A view keeps deleted files on the disk, which must not cause rejected writes."""
     next_pass(cluster)

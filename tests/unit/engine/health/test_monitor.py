@@ -123,6 +123,7 @@ def test_a_new_leader_with_a_backlog_yields_until_it_has_caught_up() -> None:
     assert cluster.elect(2).ask("GET a") == [b"3"]
 
 
+@pytest.mark.slow
 def test_a_node_with_a_backlog_and_the_latest_log_replicates_it() -> None:
     """No other node can win before that."""
     cluster = lagging_cluster(2)
@@ -134,6 +135,7 @@ def test_a_node_with_a_backlog_and_the_latest_log_replicates_it() -> None:
     assert cluster[3].ask("GET a") == [b"3"]
 
 
+@pytest.mark.slow
 def test_a_node_with_a_backlog_is_reelected_if_no_other_can_win() -> None:
     """It alone had the latest entry, and the cluster waited 88 s for it to catch up."""
     cluster = lagging_cluster(2)
@@ -251,6 +253,7 @@ def test_a_leader_low_on_space_transfers_leadership_to_a_member_with_space() -> 
     assert info(cluster, 1, "raft")["raft_disk"] == "low"
 
 
+@pytest.mark.slow
 def test_a_leader_low_on_space_does_not_transfer_to_a_member_that_needs_a_snapshot() -> None:
     """That member could not take over, but a transfer was attempted every ten seconds."""
     cluster = three_nodes(log_cache_bytes_max=0)
@@ -269,6 +272,7 @@ def test_a_leader_low_on_space_does_not_transfer_to_a_member_that_needs_a_snapsh
     cluster.run_until(lambda: cluster.leader is cluster[3], ms_max=15_000)
 
 
+@pytest.mark.slow
 def test_writes_continue_while_a_majority_has_space() -> None:
     """One full disk of three does not stop the cluster."""
     cluster = three_nodes()
@@ -304,6 +308,7 @@ def add_learner(cluster: Cluster, port: int = 7004) -> None:
     cluster.run_until(lambda: len(cluster.nodes) > node_count)
 
 
+@pytest.mark.slow
 def test_a_learner_with_space_does_not_take_over_from_a_leader_that_is_low_on_space() -> None:
     """A learner cannot become leader, so writes are rejected as if no node had space."""
     for cluster in (single_node().cluster, three_nodes()):

@@ -44,6 +44,7 @@ def run(script: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
 
 
+@pytest.mark.slow
 def test_a_process_that_hangs_is_killed() -> None:
     done = run(f"tick()\nselect.select((), (), (), {SECONDS_MAX})")
     assert done.returncode == -9

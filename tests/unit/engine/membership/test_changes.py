@@ -225,6 +225,7 @@ def test_changes_wait_for_one_another() -> None:
     assert cluster[1].core.committed_membership.voters == (1,)
 
 
+@pytest.mark.slow
 def test_a_change_that_a_lost_leader_had_begun_is_of_unknown_outcome() -> None:
     """It is unknown if another node has the entry."""
     cluster = cluster_with_addresses()

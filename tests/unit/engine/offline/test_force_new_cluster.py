@@ -140,6 +140,7 @@ def install_and_crash(path: Path, leader: Path, applied: AppliedState) -> None:
     data_dir.close()
 
 
+@pytest.mark.slow
 def test_membership_of_an_installed_state_overrides_the_log(copy: Path, tmp_path: Path) -> None:
     """The node stopped before it reset the log, so the membership in the log is older."""
     members = Membership((2, 4), newest_id=6)

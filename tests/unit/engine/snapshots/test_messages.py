@@ -42,6 +42,7 @@ messages: st.SearchStrategy[SnapshotMessage] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(messages)
 def test_every_message_round_trips(message: SnapshotMessage) -> None:
     """The table in `raftkv.engine.snapshots.messages`."""

@@ -76,6 +76,7 @@ def test_an_invalid_request_starts_no_change(line: str, error: Error) -> None:
     assert node.server.status() == before
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "limit_ms", "prefixes"),

@@ -100,6 +100,7 @@ BURSTS: dict[str, tuple[list[Request], list[Any]]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", BURSTS)
 @pytest.mark.parametrize("node_id", [1, pytest.param(2, marks=pytest.mark.slow)], ids=["leader", "follower"])
 def test_a_burst_beyond_the_budget_is_served_within_it(name: str, node_id: int) -> None:
@@ -282,6 +283,7 @@ def test_clients_that_disconnect_while_they_wait_leave_nothing_behind() -> None:
 # -- stalls and deadlocks -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_reader_whose_progress_shows_only_every_few_seconds_has_not_stalled() -> None:
     """TCP opens its window only after the client has read much of its receive buffer."""
     node = small_node()
@@ -294,6 +296,7 @@ def test_a_reader_whose_progress_shows_only_every_few_seconds_has_not_stalled() 
     assert not any(reader.is_closed for reader in readers)
 
 
+@pytest.mark.slow
 def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
     node = small_node()
     readers = fill_with_unread_replies(node)
@@ -305,6 +308,7 @@ def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
     assert sum(reader.is_closed for reader in readers) == 1
 
 
+@pytest.mark.slow
 def test_a_busy_pipeline_neither_waits_for_stalled_readers_nor_keeps_them_connected() -> None:
     """It waits and resumes all the time, which must not count as progress of the large requests."""
     node = small_node()
@@ -320,6 +324,7 @@ def test_a_busy_pipeline_neither_waits_for_stalled_readers_nor_keeps_them_connec
     assert waiting.replies() == [VALUE]
 
 
+@pytest.mark.slow
 def test_clients_that_hold_little_are_not_failed_for_large_requests() -> None:
     node = small_node()
     blocked, paused = node.connect_standalone(), node.connect_standalone()

@@ -58,6 +58,7 @@ def compare_replicas(monkeypatch: pytest.MonkeyPatch, seed: int, size: int) -> N
     check_rows(leader)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("size", [4, 40, 150, 600])
@@ -71,6 +72,7 @@ def test_random_scripts_have_the_same_replies_and_data(
     compare_replicas(monkeypatch, seed * 1000 + size, size)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("events", ["", "KEA"])
 def test_other_clients_see_the_same(monkeypatch: pytest.MonkeyPatch, events: str) -> None:

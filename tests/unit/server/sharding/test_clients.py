@@ -79,6 +79,7 @@ def test_a_transaction_that_was_queued_before_the_release_does_nothing() -> None
     assert shards.ask(2, "GET t") == [None]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["", " BCAST"])
 def test_caches_lose_only_the_moved_keys_and_work_again_when_the_slot_is_back(mode: str) -> None:
@@ -120,6 +121,7 @@ def test_hidden_rows_wake_nobody_even_if_they_expire(monkeypatch: pytest.MonkeyP
     assert caching.replies() == [[b"invalidate", [b"other"]]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("node_id", "request_text", "write"),
     [

@@ -263,6 +263,7 @@ def test_takeover_is_rejected_with_the_reason() -> None:
     assert node.group.leader_id == 1
 
 
+@pytest.mark.slow
 def test_failover_to_an_ineligible_node_gives_the_reason() -> None:
     """A learner, and a node whose disk does not respond."""
     cluster = with_learners()

@@ -62,6 +62,7 @@ def reads_of(tag: str) -> list[str]:
     return [read.replace("@", f"{{{tag}}}") for read in reads]
 
 
+@pytest.mark.slow
 def test_values_of_every_type_that_change_during_a_migration_equal_twins_that_stay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -103,6 +104,7 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
     cluster.cut.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("is_released", [False, True], ids=["copy", "release"])
 @pytest.mark.parametrize("number", [1, 2], ids=["source", "target"])

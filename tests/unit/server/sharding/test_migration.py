@@ -23,6 +23,7 @@ def migrations(shards: Shards, number: int, *fields: bytes) -> list[list[Any]]:
     return [[item[item.index(field) + 1] for field in fields] for item in items]
 
 
+@pytest.mark.slow
 def test_migrating_replies_when_the_migration_has_ended_although_the_leader_changes() -> None:
     shards = Shards()
     shards.ask(1, "SET t 1")

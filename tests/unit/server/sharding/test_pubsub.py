@@ -51,6 +51,7 @@ def test_messages_of_any_node_reach_every_node_once_and_in_order() -> None:
         assert [messages(each) for each in clients] == [[b"%d" % n for n in range(20)]] * len(clients)
 
 
+@pytest.mark.slow
 def test_messages_need_no_leader_and_a_dead_node_does_not_affect_the_others() -> None:
     shards = Shards()
     client = subscriber(shards[2][3])

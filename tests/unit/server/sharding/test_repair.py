@@ -315,6 +315,7 @@ def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
     assert [each.lost for each in effects_of(surveys_of(shards))] == [minus(ALL_SLOTS, ONLY_SLOT)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_shard_whose_nodes_were_all_wiped_serves_no_slot_until_the_repair(number: int) -> None:
     """Its nodes automatically bootstrap a new group at the old addresses."""
@@ -337,6 +338,7 @@ def test_an_empty_shard_1_that_other_shards_expect_rejects_init() -> None:
     assert shards.ask(1, "RAFT SHARD INIT") == [b"OK"]
 
 
+@pytest.mark.slow
 def test_a_backup_from_before_init_keeps_its_slots_but_not_its_users() -> None:
     shards = Shards(nodes_count=1, is_initialized=False)
     shards.ask(1, FILL, "SET other kept", "ACL SETUSER early on")

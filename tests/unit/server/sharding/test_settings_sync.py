@@ -103,6 +103,7 @@ def test_every_node_takes_a_change_and_all_shards_have_it_at_the_reply() -> None
     shards.assert_clean()
 
 
+@pytest.mark.slow
 def test_a_tool_may_send_the_same_change_to_all_nodes_simultaneously() -> None:
     shards = Shards()
     clients = [node.connect() for node in nodes_of(shards) for _ in range(2)]
@@ -145,6 +146,7 @@ def test_the_clients_of_a_deleted_user_are_closed_in_all_shards() -> None:
     assert third.is_closed
 
 
+@pytest.mark.slow
 def test_only_the_node_of_the_client_writes_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
     shards = Shards(nodes_count=1, **QUICK)
     shards.ask(1, "ACL SETUSER admin on >secret +@all", "ACL SETUSER reader on nopass +@read")
@@ -194,6 +196,7 @@ def test_a_change_whose_response_is_lost_has_an_unknown_outcome() -> None:
     assert replies_of(shards, client)[0].startswith("UNKNOWN the change was sent to shard 1")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("delay_ms", [0, 10, 20])
 @pytest.mark.parametrize("victim", [1, 2])

@@ -205,6 +205,7 @@ def test_space_is_reclaimed_only_if_the_compaction_fits(
     store.close()
 
 
+@pytest.mark.slow
 def test_a_log_that_is_larger_than_the_free_space_can_shrink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ class WatchedLog(MemoryLog):
             yield each
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @settings(max_examples=examples(20))
 @given(script=st.lists(st.tuples(steps, st.sampled_from(["", "sync", "crash"])), max_size=8))

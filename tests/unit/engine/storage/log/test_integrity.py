@@ -136,6 +136,7 @@ def test_zeroed_header_is_not_treated_as_the_end(copy: Path) -> None:
         entries_of(copy)
 
 
+@pytest.mark.slow
 def test_torn_last_record_is_dropped_and_all_before_it_is_there(killed_log: Path, tmp_path: Path) -> None:
     """After a crash during a write, the sync of that entry had not ended, so it was not acknowledged."""
     wal = wal_of(killed_log)
@@ -298,6 +299,7 @@ def test_table_missing_from_the_manifest_is_detected(tmp_path: Path) -> None:
     assert_refused(crashed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_synced", [True, False])
 @pytest.mark.parametrize("resumes_in", ["block", "file"])
 def test_gap_is_corruption_only_among_synced_writes(copy: Path, resumes_in: str, is_synced: bool) -> None:
@@ -318,6 +320,7 @@ def test_gap_is_corruption_only_among_synced_writes(copy: Path, resumes_in: str,
         assert entries_of(copy) == expected(ENTRY_COUNT - 2)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_corruption_of_any_file_is_rejected_or_loses_nothing(tmp_path: Path, kind: str) -> None:

@@ -59,6 +59,7 @@ def test_deleting_a_group_fails_its_consumer_but_a_reader_keeps_waiting(write: s
     assert reader.replies() == [entries(1)]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("case", ["woken", "backlog", "behind the burst", "polling"])

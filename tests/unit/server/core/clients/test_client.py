@@ -21,6 +21,7 @@ NOT_CONFIRMED = b"-CLUSTERDOWN could not confirm the read with a quorum\r\n"
 UNKNOWN = b"-UNKNOWN timed out waiting for the result of the write; it may or may not be applied\r\n"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 7, 64, 10_000])
 @pytest.mark.parametrize(
     ("end", "last_reply"),

@@ -56,6 +56,7 @@ def caching_client(node: Node) -> Client:
     return client
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("name", READS)
 def test_a_pipeline_needs_one_leadership_check(

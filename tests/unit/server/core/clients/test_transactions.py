@@ -109,6 +109,7 @@ def test_the_cluster_port_redirects_and_checks_slots() -> None:
     assert (str(error), pong) == (f"MOVED {slot_of(b'a')} 127.0.0.1:7002", b"PONG")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("steps_count", range(7))
 @pytest.mark.parametrize("body", ["INCR b", "EVAL return(redis.call('incr','b')) 0"])
 def test_a_followers_transaction_is_executed_once_whenever_the_leader_dies(

@@ -20,6 +20,7 @@ NEIGHBOUR = next(
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize(
     ("between", "reply"),

@@ -248,6 +248,7 @@ def test_watchers_trackers_and_subscribers_see_an_eviction() -> None:
     assert all(b"evicted_keys:1\r\n" in node.ask("INFO stats")[0] for node in cluster.nodes.values())
 
 
+@pytest.mark.slow
 def test_a_cache_keeps_its_limit_and_its_hot_keys_across_a_failover() -> None:
     """Write five times the limit, and read hot keys at a follower. Half-way, the leader loses entries."""
     limit_bytes = 400 * KEY_BYTES

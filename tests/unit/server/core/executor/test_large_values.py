@@ -211,6 +211,7 @@ def _reads_as(replica: Replica, key: bytes, kind: str, content: Any) -> bool:
     return [read(b"GET"), *read(b"MGET"), read(b"GETRANGE", b"0", b"-1")] == [content] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """After each entry, the leader and a follower must equal the model, and each row must have one owner."""

@@ -55,6 +55,7 @@ def run(engine: LuaEngine, text: str, limit_ms: int = 20_000) -> Reply:
         LIMITS.script_ms_max = 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("outcome", "text"), ATTACKS)
 def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, text: str) -> None:
     reply = run(engine, text, {"time limit": 20, "limit": 50}.get(outcome, 20_000))
@@ -176,6 +177,7 @@ def test_long_json_makes_the_round_trip(engine: LuaEngine) -> None:
     assert json.loads(text) == records
 
 
+@pytest.mark.slow
 def test_sizes_follow_the_current_limit_for_values() -> None:
     config = ServerConfig(bulk_bytes_max=1 << 20)
     engine = LuaEngine(lambda: config)
