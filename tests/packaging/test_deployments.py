@@ -692,6 +692,7 @@ def test_chart_adds_restores_and_removes_a_shard_with_tls(
     assert [release.site.stop(f"{pod}.{DOMAIN}") for pod in pods] == [0, 0]
 
 
+@pytest.mark.release
 @pytest.mark.needs_tool("bwrap")
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("helm")

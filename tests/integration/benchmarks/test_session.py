@@ -84,6 +84,7 @@ def test_shards_are_measured_with_and_without_a_limit(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.release
 def test_many_keys_are_loaded_in_steps_and_survive_restarts(tmp_path: Path) -> None:
     found = results_of(tmp_path, "--section keys --keys-loaded 995")["many_keys"]
     assert [each["keys_count"] for each in found["growth"]] == [*range(100, 1000, 100), 995]

@@ -19,7 +19,6 @@ from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import StatePointer, read_pointer, save_pointer
 from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import EntryId
-from tests.support.effort import by_effort
 from tests.unit.engine.storage.installing import (
     NEW,
     OLD,
@@ -190,11 +189,12 @@ def test_the_new_state_is_durable_before_the_pointer_names_it(node: Path, leader
     data_dir.close()
 
 
-@pytest.mark.parametrize("first", by_effort(ci=[0], release=[0, 1, 2, 3]))
+@pytest.mark.release
+@pytest.mark.parametrize("first", range(4))
 def test_a_kill_at_any_call_leaves_the_old_or_the_new_state(
     follower: Path, leader: Path, tmp_path: Path, first: int
 ) -> None:
-    """Kills real processes, so that RocksDB also loses its memory. CI tries every fourth call."""
+    """Kills real processes, so that RocksDB also loses its memory."""
     for calls_before in range(first, 1000, 4):
         node = Path(shutil.copytree(follower, tmp_path / "node"))
         command = [sys.executable, "-m", "tests.unit.engine.storage.installing", str(node), str(leader)]
