@@ -114,8 +114,9 @@ test-slow: $(VENV)/.installed-dev $(VENV)/.tests-compiled
 test-smoke test-compat: $(VENV)/.installed-dev $(BUILT)
 	$(TEST_PYTHON) $(PYTEST) tests/$(@:test-%=%)
 
+# At full size, the data directories of all tests would take more than 30 GB.
 test-integration: $(VENV)/.installed-ops $(BUILT)
-	$(TEST_PYTHON) $(PYTEST) tests/integration
+	$(TEST_PYTHON) $(PYTEST) -o tmp_path_retention_policy=failed tests/integration
 
 test-limits: $(VENV)/.installed-dev $(BUILT)
 	$(TEST_PYTHON) $(PYTEST) tests/robustness/hostile tests/robustness/test_client_limits.py
