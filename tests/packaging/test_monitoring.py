@@ -150,6 +150,7 @@ def test_the_dashboard_and_the_alerts_tell_shards_apart(tmp_path: Path) -> None:
                 return [series["value"][1] for series in ask(queries_of(panels, shard)[0])]
 
             wait_for_data(ask, SHARDS_ROW["panels"])
+            wait_until(lambda: len(shown("Slots")) == 2, "both shards are scraped")
             assert (shown("Slots"), shown("Slots", "2")) == (["8192", "8192"], ["8192"])
             assert (shown("Keys"), shown("Keys", "2"), shown("Cluster")) == (["2"], ["1"], ["2"])
             cluster.nodes[1].kill()
