@@ -10,7 +10,7 @@ A peer that has just restarted, or is partitioned from the owner, would accept t
 could form a second quorum (split brain). A rejected process therefore also isolates itself from all peers. It
 sends only probes until every peer that rejected it reports that the id is unused.
 
-A rejecting peer that becomes unreachable may be gone for good, or just partitioned together with the owner.
+A rejecting peer that becomes unreachable may be permanently down, or partitioned together with the owner.
 Its rejection therefore expires only if another peer both has a leader and reports the id as unused, which
 shows that there is a quorum without the owner.
 """
