@@ -31,6 +31,7 @@ from raftkv.backup.source import SHORT_SECONDS_MAX, NodeBusy, fetch_states
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.threads import log_before_exit
+from raftkv.server.allocator import Allocator
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 log = logging.getLogger(__name__)
@@ -53,6 +54,8 @@ _WARNING_SECONDS: Final = 60.0
 _STOP_SECONDS_MAX: Final = 20.0
 #: Shards are restored to a common time, so the backup is broken if their logs end further apart than this.
 _SHARD_LAG_MS_MAX: Final = 60_000
+#: Typical memory requirement, which determines when free memory is released. It is not a limit.
+_MEMORY_BYTES: Final = 128 << 20
 #: Log prefix for failures that affect all shards.
 _CLUSTER: Final = "cluster"
 
@@ -137,6 +140,7 @@ class _Run:
             asyncio.get_running_loop().add_signal_handler(number, stopping.set)
         discovery = self._task_group.create_task(self._repeat(_CLUSTER, self._discover))
         reporting = self._task_group.create_task(self._repeat(_CLUSTER, self._report))
+        trimming = self._task_group.create_task(_release_free_memory())
         await stopping.wait()
         # A thread blocked on the store cannot be canceled. Exiting at any point leaves the archive intact.
         timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
@@ -144,6 +148,7 @@ class _Run:
         timer.start()
         discovery.cancel()
         reporting.cancel()
+        trimming.cancel()
         for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
             await asyncio.gather(*map(self._copy_remaining_log, self._archivers.values()))
 
@@ -402,6 +407,14 @@ class _Run:
         if failures_count:
             self._failures.pop(asyncio.current_task(), None)
             log.info("%s: succeeded after %d attempts", subject, failures_count + 1)
+
+
+async def _release_free_memory() -> None:
+    """Keep returning freed upload buffers to the OS. Otherwise glibc retains them in each thread's heap."""
+    allocator = Allocator(_MEMORY_BYTES)
+    while True:
+        await asyncio.sleep(1)
+        allocator.on_second()
 
 
 def _give_up() -> None:
