@@ -165,7 +165,13 @@ def test_random_commands_have_the_replies_and_events_of_their_reference(
             assert comparable(args, ours) == comparable(args, theirs), args
             twins.theirs.call("PUBLISH", "end", "end")
             expected = list(iter(subscribers.theirs.receive, [b"pmessage", b"*", b"end", b"end"]))
-            assert subscribers.ours.ask() == expected or _sets_an_expired_key_twice(args, ours), args
+            events = subscribers.ours.ask()
+            if _sets_an_expired_key_twice(args, ours):
+                events, expected = (
+                    [event for event in each if not event[2].endswith(b":overwritten")]
+                    for each in (events, expected)
+                )
+            assert events == expected, args
         for key in commands.keys:
             assert content(lambda *args: twins.ours.ask(list(args))[0], key) == content(
                 twins.theirs.call, key
