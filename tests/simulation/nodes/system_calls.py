@@ -38,6 +38,8 @@ from tests.simulation.nodes.kernel import EventLoop, Killed, Thread, current
 _JOB_SECONDS: Final = (0.00001, 0.0002)
 _LATE_JOBS_SHARE: Final = 0.02
 _WRITES: Final = ("rename", "replace", "unlink", "mkdir", "rmdir", "link", "truncate", "ftruncate", "pwrite")
+#: Identifies open files in /proc, which disk faults do not affect.
+_PROCFS_DEVICE: Final = os.stat("/proc").st_dev if os.path.ismount("/proc") else None
 
 
 class _Lock:
@@ -138,7 +140,10 @@ def _perform(operation: Operation, target: Any) -> None:
         raise Killed
     if process.disk is None:
         return
-    if not isinstance(target, int):
+    if isinstance(target, int):
+        if os.fstat(target).st_dev == _PROCFS_DEVICE:
+            return
+    else:
         target = os.fspath(target)
         directory = os.path.dirname(target)
         if directory and not directory.startswith((f"{process.disk.path.parent}/", "/proc/self/fd/")):
