@@ -149,8 +149,17 @@ class Stage:
         """Run an agent until the archive has the new entries of the only group. Return the last one."""
         agent = self.start_agent(*options)
         (index,) = self.wait_until_archived(agent)
-        agent.terminate()
-        return index
+        agent.terminate()  # it may archive further entries before it exits
+        _, last = self.timeline_bounds()
+        assert last >= index, f"entry {index} was reported as archived, but the archive ends at {last}"
+        return last
+
+    def timeline_bounds(self) -> tuple[int, int]:
+        """Return the first and last restorable index of the newest timeline in the archive directory."""
+        timeline = max(Path(self.url).glob("*/timelines/*"))
+        snapshots = [int(path.name.split("-")[0]) for path in timeline.glob("snapshots/*")]
+        segment_ends = [int(path.name.split("-")[1]) for path in timeline.glob("log/*")]
+        return min(snapshots), max(snapshots + segment_ends)
 
     def wait_for_writes(self, writes_count: int = 40) -> None:
         goal = self.clients.writes_count + writes_count
