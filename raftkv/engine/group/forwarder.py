@@ -76,14 +76,19 @@ class Forwarder:
         now_ns = self._deadline_clock.now_ns
         is_following = core.role is not LEADER and core.leader_id != NOBODY
         if is_following and self.outbox.may_forward(core.current_term):
-            if core.leader_busy_ns > core.election_timeout_ns:
-                self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
-            else:
-                self._suspect_until_ns = -NEVER_NS
+            self.check_for_hang()
             for forward in self.outbox.resend(term=core.current_term, to=core.leader_id, now_ns=now_ns):
                 self._send(forward)
             if keepalive := self.outbox.keep_alive(to=core.leader_id, real_ns=self._clock.now_ns()):
                 self._send(keepalive)
+
+    def check_for_hang(self) -> None:
+        """Record whether the latest leader has been sending only `Busy`, in case it never recovers."""
+        core = self._core
+        if core.leader_busy_ns > core.election_timeout_ns:
+            self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
+        else:
+            self._suspect_until_ns = -NEVER_NS
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Remove and return the unanswered batches that were forwarded in a term before `applied_term`.
@@ -94,7 +99,7 @@ class Forwarder:
         lost = self.outbox.take_lost(applied_term)
         for batch in lost:
             if batch.proposed_ns <= self._suspect_until_ns:
-                batch.mark_suspect()
+                batch.set_suspect(True)
         return lost
 
     def cancel_in_flight(self) -> list[PendingBatch]:

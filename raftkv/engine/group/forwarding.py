@@ -85,6 +85,8 @@ class ForwardOutbox:
         self._keepalive_ns = 0
         #: Number of the first batch that the last `resend` omitted. 0 if it sent all of them.
         self._left_out_number = 0
+        #: The clients for which this term's leader has run commands that an earlier leader had lost.
+        self._resumed_ids: set[int] = set()
         #: Total size of the in-flight batches.
         self.size_bytes = 0
 
@@ -182,6 +184,8 @@ class ForwardOutbox:
                     batch = batch.take(counts)
                 if batch is waiting.batch:
                     self._close(waiting)
+                if batch.is_suspect:
+                    self._resumed_ids.update(batch.client_ids())
                 if batch.disconnected_ids:
                     results += self._drop_clients(set(batch.disconnected_ids))
             results.append(BatchResult(batch, replies_in(answer), answer.side_effects))
@@ -201,11 +205,16 @@ class ForwardOutbox:
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
         """Remove the batches from terms before `applied_term`, because they will never be applied.
 
-        Return the batches whose clients are still waiting, oldest first.
+        Return the batches whose clients are still waiting, oldest first. A batch that is lost for the second
+        time is no longer suspect if all its clients made progress in between: their pipelines are just long.
         """
         if applied_term <= self._term:
             return []
         lost = [waiting.batch for waiting in self._open.values() if not waiting.batch.is_answered]
+        for batch in lost:
+            if self._resumed_ids.issuperset(batch.client_ids()):
+                batch.set_suspect(False)
+        self._resumed_ids.clear()
         self._open.clear()
         self.size_bytes = 0
         return lost

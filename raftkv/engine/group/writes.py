@@ -82,8 +82,6 @@ class Writes:
         self._disconnected_ids: set[int] = set()
         #: The term of the latest applied entry.
         self._applied_term = 0
-        #: When the leader last changed, in `DeadlineClock` time.
-        self._leader_since_ns = -NEVER_NS
         #: Determines which writes are rejected for lack of disk space; see `limit_to_space`.
         self.disk_pressure = DiskPressure.NONE
         self._queue_bytes_max = settings.config.uncommitted_bytes_max
@@ -104,6 +102,10 @@ class Writes:
         Writes that the leader has set aside because their follower is unresponsive do not count.
         """
         return not (self.queue.has_any or len(self._pending) or self._outbox.size_bytes)
+
+    def has_answered_within(self, duration_ms: int) -> bool:
+        """True if a write of a local client completed in the last `duration_ms` of `DeadlineClock` time."""
+        return self._deadline_clock.now_ns - self._answered_ns < duration_ms * 1_000_000
 
     # -- queue ------------------------------------------------------------------------------
 
@@ -224,7 +226,7 @@ class Writes:
         repeated = list(takewhile(lambda batch: not batch.is_suspect, lost))
         rejected = lost[len(repeated) :]
         for batch in forwarded:
-            batch.mark_suspect()
+            batch.set_suspect(True)
         queued = self.queue.pop_all()
         if rejected:
             rejected += queued
@@ -260,12 +262,11 @@ class Writes:
         now_ns = self._deadline_clock.now_ns
         config = self._settings.config
         until_ns = now_ns
-        if now_ns - self._answered_ns < config.request_timeout_ms * 1_000_000:
+        if self.has_answered_within(config.request_timeout_ms):
             until_ns = -NEVER_NS
         elif now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
             until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
-        shortening_ns = self._shortening_ns()
-        if self.queue.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):
+        if self.queue.is_overdue(until_ns):
             for batch in self.queue.pop_all():
                 batch.reject()
         size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
@@ -274,21 +275,6 @@ class Writes:
             self._reads.mark_behind()
             self._give_up()
         self._forwarder.on_tick()
-
-    def _shortening_ns(self) -> int | None:
-        """Return how much earlier queued writes should time out, so that they fail fast without a leader.
-
-        Return None (normal timeout) if this node is the leader, has caught up with the leader, or found the
-        leader within the last `leader_wait_ms`.
-        """
-        core = self._core
-        config = self._settings.config
-        is_leader_new = (
-            self._deadline_clock.now_ns - self._leader_since_ns < config.leader_wait_ms * 1_000_000
-        )
-        if core.leader_id != NOBODY and (core.role is LEADER or self._reads.keeps_up or is_leader_new):
-            return None
-        return max(0, config.request_timeout_ms - config.leader_wait_ms) * 1_000_000
 
     def _give_up(self) -> None:
         """Time out the writes that were proposed or forwarded, and reject the writes queued after them."""
@@ -300,8 +286,9 @@ class Writes:
             batch.reject()
 
     def on_new_leader(self) -> None:
-        """Record the time of a leader change, including the loss of the leader."""
-        self._leader_since_ns = self._deadline_clock.now_ns
+        """Handle a leader change, including the loss of the leader."""
+        if self._core.leader_id == NOBODY:
+            self._forwarder.check_for_hang()
 
     # -- disk space -------------------------------------------------------------------------
 

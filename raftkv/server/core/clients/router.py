@@ -59,6 +59,11 @@ class ClusterTimer:
         now_ns = self._context.group.deadline_clock.now_ns
         return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
 
+    def has_waited_for_leader(self) -> bool:
+        """True if a write has waited `leader_wait_ms`, not counting its wait behind a moving write queue."""
+        limit_ms = self._context.config.leader_wait_ms
+        return self.has_waited(limit_ms) and not self._context.group.writes.has_answered_within(limit_ms)
+
     def must_wait_for_queue(self) -> bool:
         """True if the node's write queue is full, and the client has not timed out waiting for it."""
         is_full = not self._context.group.writes.maybe_make_space()
@@ -296,7 +301,7 @@ class Router:
         This is the case if the client can be redirected, or has already waited for `leader_wait_ms`.
         """
         is_elsewhere = not self._session.is_standalone and self._context.other_leader() is not None
-        return is_elsewhere or self._timer.has_waited(self._context.config.leader_wait_ms)
+        return is_elsewhere or self._timer.has_waited_for_leader()
 
     def refusal_of(self, args: list[bytes]) -> Error:
         """Return the error for a request that this node could not run.

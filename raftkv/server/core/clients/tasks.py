@@ -243,10 +243,7 @@ class Task:
         return await self.submit(command)
 
     async def wait_for_leader(self) -> None:
-        context = self.context
-        while not (
-            context.takes_writes(forwards=True) or self._timer.has_waited(context.config.leader_wait_ms)
-        ):
+        while not (self.context.takes_writes(forwards=True) or self._timer.has_waited_for_leader()):
             self._timer.start()
             await self.wait_for_tick()
 
@@ -263,6 +260,7 @@ class Task:
         while self._timer.must_wait_for_queue():
             self._timer.start()
             await self.wait_for_tick()
+            await self.wait_for_leader()
             if self.is_popping and self.session.connection.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_permissions()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import pytest
 
@@ -12,44 +11,16 @@ from raftkv.engine.group import proposer
 from raftkv.engine.group.time_slices import STEP_COMMANDS
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
+from tests.support.driven.stepping import (
+    SLOW,
+    at_any_node,
+    pass_time,
+    step,
+    step_until,
+    stepped_replies,
+    with_slow_scripts,
+)
 from tests.support.effort import seeds
-
-SLOW = "EVAL return(redis.call('INCR','n')) 0"
-at_any_node = pytest.mark.parametrize("node_id", [1, 2])
-
-
-def with_slow_scripts(script_ms: int = 11, **settings: Any) -> Cluster:
-    cluster = three_nodes(**settings)
-    cluster[1].server.scripts.engine.add_listener(lambda _name: pass_time(cluster, script_ms))
-    return cluster
-
-
-def pass_time(cluster: Cluster, ms: float) -> None:
-    for node in cluster.nodes.values():
-        node.clock.advance(ms)
-
-
-def step(cluster: Cluster) -> None:
-    """Run one iteration on each node. `Cluster.settle` would drain the whole queue."""
-    pass_time(cluster, 1)
-    for node in cluster.nodes.values():
-        node.tick()
-    cluster.iterate()
-    cluster.sync()
-    cluster.deliver()
-
-
-def step_until(cluster: Cluster, is_done: Callable[[], object]) -> None:
-    for _ in range(2000):
-        if is_done():
-            return
-        step(cluster)
-    raise AssertionError("the condition is still false")
-
-
-def stepped_replies(client: Client) -> list[Any]:
-    step_until(client.cluster, lambda: client.owes_nothing)
-    return client.replies()
 
 
 @pytest.mark.sampled

@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from tests.support.driven.cluster import Client, single_node, three_nodes
+from tests.support.driven.stepping import SLOW, at_any_node, step_until, with_slow_scripts
 from tests.support.wire import packed
-from tests.unit.engine.group.test_time_slices import SLOW, at_any_node, step_until, with_slow_scripts
 
 
 def send_and_reset(client: Client, *requests: str) -> None:
