@@ -12,11 +12,16 @@ After its first TimeoutNow the leader never uses a lease again in its term: the 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from typing import Final
 
 from raftkv.raft.liveness import is_responsive
 from raftkv.raft.progress import REPLICATE, SNAPSHOT, Progress
 from raftkv.raft.state import RaftState, Transfer
 from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferRequest
+
+#: An election that starts within this many election timeouts of a TimeoutNow completes the transfer. A slow
+#: target can take longer than the one timeout for which the leader rejects proposals.
+_HANDOVER_TIMEOUTS: Final = 4
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
@@ -59,6 +64,7 @@ def maybe_send_timeout_now(state: RaftState) -> None:
     if target.match_index < state.log.last_index or target.refuses_transfer:
         return
     leader.has_sent_timeout_now = True
+    leader.handover_end_ns = state.now_ns + _HANDOVER_TIMEOUTS * state.election_timeout_ns
     state.outbox.messages.append(TimeoutNow(state.current_term, state.node_id, transfer.to))
 
 

@@ -73,6 +73,11 @@ class RunningNode:
         self._stack = AsyncExitStack()
         self._ports: dict[int, BoundPort] = {}
         self._waiting_ports = WaitingPorts(config, self.secrets, self._ports)
+        self._deposed_listeners: list[Callable[[], None]] = []
+
+    def add_deposed_listener(self, listener: Callable[[], None]) -> None:
+        """Like `Group.add_deposed_listener`, for use before the node has started."""
+        self._deposed_listeners.append(listener)
 
     async def run(self, serve_http: ServeHttp | None = None) -> None:
         """Start the node, and serve clients until `stop` is called. `serve_http` runs the HTTP port, if any.
@@ -129,6 +134,8 @@ class RunningNode:
         async with aclosing(self._waiting_ports):
             await node.start()
         server = self._server
+        for listener in self._deposed_listeners:
+            node.engine.group.add_deposed_listener(listener)
         stack.push_async_callback(server.clients.close)
         for port, bound in self._ports.items():
             await self._listen(server, port, bound)

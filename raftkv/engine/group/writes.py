@@ -80,6 +80,7 @@ class Writes:
         self._reads = reads
         #: The clients whose writes the next iteration drops; see `drop_writes`.
         self._disconnected_ids: set[int] = set()
+        self._is_held: Callable[[], bool] = lambda: False
         #: The term of the latest applied entry.
         self._applied_term = 0
         #: Determines which writes are rejected for lack of disk space; see `limit_to_space`.
@@ -140,6 +141,10 @@ class Writes:
         bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
         return self.queue.maybe_make_space(bytes_max)
 
+    def hold_while(self, is_held: Callable[[], bool]) -> None:
+        """Propose, forward and resend nothing while `is_held()`. Wake the group when the hold ends."""
+        self._is_held = is_held
+
     def drop_writes(self, client_id: int) -> None:
         """Reject a client's writes that have not started yet. The client must not submit any more."""
         self._disconnected_ids.add(client_id)
@@ -161,7 +166,7 @@ class Writes:
             self._recover_lost()
         if self._disconnected_ids:
             self._drop_disconnected()
-        if not queue.has_any:
+        if not queue.has_any or self._is_held():
             return
         core = self._core
         has_older_entries = self._pending.term != core.current_term and len(self._pending) > 0
@@ -274,7 +279,8 @@ class Writes:
         if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
             self._reads.mark_behind()
             self._give_up()
-        self._forwarder.on_tick()
+        if not self._is_held():
+            self._forwarder.on_tick()
 
     def _give_up(self) -> None:
         """Time out the writes that were proposed or forwarded, and reject the writes queued after them."""

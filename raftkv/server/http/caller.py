@@ -213,7 +213,7 @@ class Caller(asyncio.Transport):
         for first in range(0, len(data), _STEP_BYTES):
             if first:
                 await self.http.wait_for_time_slice()
-            if self._end is not None or self.session.is_closing:
+            if self._end is not None or self.session.is_closing or self.http.is_retired:
                 raise HttpError(_NOT_STARTED)
             self._connection.data_received(data[first : first + _STEP_BYTES])
         try:
@@ -295,7 +295,7 @@ class Caller(asyncio.Transport):
 
     def close(self) -> None:
         # Only reads are pipelined here, so an unstarted command means that the request has written nothing.
-        if self.server.is_stopping and self._connection.is_drained:
+        if (self.server.is_stopping or self.session.connection.is_retired) and self._connection.is_drained:
             self._finish(_NOT_STARTED)
         else:
             self._finish("UNKNOWN the node closed the connection before replying")

@@ -105,6 +105,10 @@ class HttpConnections:
             idle = [each for each in self.open if each not in self.busy]
             next((each for each in idle if each.is_discarding), idle[0]).abort()
 
+    def retire_all(self) -> None:
+        for connection in list(self.open):
+            connection.retire()
+
     def abort_all(self) -> None:
         for connection in list(self.open):
             connection.abort()
@@ -132,6 +136,8 @@ class HttpConnection(asyncio.Protocol):
         #: True while the rest of a request body is being discarded after the response. Such connections are
         #: evicted first at the connection limit.
         self.is_discarding = False
+        #: True if the connection starts no more commands, and closes after the current response.
+        self.is_retired = False
         #: Total bytes of bodies and replies that were received, parsed or sent.
         self._handled_bytes = 0
         self.wait_for_time_slice = connections.wait_for_time_slice
@@ -158,7 +164,9 @@ class HttpConnection(asyncio.Protocol):
         if self in self._connections.busy:
             self._connections.busy.remove(self)
             self._has_authenticated = True
-        if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
+        if self.is_retired:
+            self._transport.close()
+        elif self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
             self._body_bytes = 0
             self._feeding_header = asyncio.create_task(self._feed_header())
 
@@ -231,6 +239,12 @@ class HttpConnection(asyncio.Protocol):
             self._forget()
             self._connections.open[self] = None
             self._deadline = PeerTimer(seconds, self.abort)
+
+    def retire(self) -> None:
+        """Close the connection, after the response if a request is in progress; see `Clients._on_deposed`."""
+        self.is_retired = True
+        if self._feeding_header is not None and not self._feeding_header.done():
+            self._transport.close()
 
     def abort(self) -> None:
         self._forget()

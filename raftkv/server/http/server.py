@@ -69,6 +69,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
     config = node.config
     connections = HttpConnections(open_max)
+    node.add_deposed_listener(connections.retire_all)
     host = config.http_bind or config.bind
     with (
         closing(await node.environment.bind_port(host, config.http_port, "http_bind and http_port")) as bound,
@@ -149,6 +150,8 @@ class _Site:
                 log.exception("failed to handle HTTP request")
                 response = _error_response(HttpError("UNKNOWN internal error", 500))
             response.headers.update(HEADERS)
+            if connection.is_retired:
+                response.force_close()
             await response.prepare(request)
             await response.write_eof()
             if not request.content.is_eof():

@@ -189,6 +189,17 @@ class Client:
         if self.blocked_reason is None and (queue.backlog or queue.parser.error is not None):
             self._run_backlog()
 
+    def wait_for_thaw(self) -> None:
+        """Block the client while the node recovers from a freeze.
+
+        Unauthenticated and HTTP clients proceed, because their input is only read as they make progress.
+        Their writes wait in the write queue.
+        """
+        thaw = self._context.thaw
+        is_read_ahead = self.session.is_authenticated and not self.session.is_http
+        if thaw.is_active and is_read_ahead and self.blocked_reason is None:
+            self._block(Wait(NODE, lambda: not thaw.is_active))
+
     def on_output_changed(self) -> None:
         """Block the client when its output buffer has become full, and resume it when the buffer has room."""
         self.is_confirmed = False
@@ -202,6 +213,7 @@ class Client:
     def stop(self) -> None:
         """Stop running new requests, and drop the queued writes that have not started."""
         self.session.close()
+        self._task.stop_writing()
         if self.replies.pending or self._task.is_writing:
             self._context.group.writes.drop_writes(self.client_id)
 
@@ -285,6 +297,18 @@ class Client:
     def owes_replies(self) -> bool:
         """True if a request has started, and has no reply yet."""
         return bool(self.replies.pending or self._task.requests or self._task.is_writing)
+
+    @property
+    def is_writing(self) -> bool:
+        """True if a request has entered the write queue, and has no reply yet."""
+        return self.replies.is_pending(self._router.queued_seq) or self._task.is_writing
+
+    @property
+    def is_finished(self) -> bool:
+        """True if a connection that accepts no more input has no replies left to wait for."""
+        if self.session.is_closing:
+            return not (self.replies.pending or self._task.is_writing)
+        return self.is_idle
 
     @property
     def is_idle(self) -> bool:

@@ -167,6 +167,7 @@ class Connection(asyncio.Protocol):
             self._transport = None
         else:
             self.client.confirm_login()
+            self.client.wait_for_thaw()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after the connection closes. If the client disconnected, first run its pending requests.
@@ -177,7 +178,7 @@ class Connection(asyncio.Protocol):
         self._transport = None
         is_reset = isinstance(exc, OSError) and not self.state.is_lost
         is_blocked = self.client_id in self._context.blocked_keys.slots  # its pop may be queued already
-        if transport is None or not is_reset or is_blocked:
+        if transport is None or not is_reset or self._context.thaw.check() or is_blocked:
             self._end()
             return
         self.drop_ns = self._context.clock.now_ns() + _ABANDONED_NS
@@ -272,6 +273,9 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Handle EOF from the client. Return True to keep the connection open for outstanding replies."""
+        if self._context.thaw.check():
+            self.kill()
+            return False
         self._end_input()
         self._write_coalesced()
         return not self.client.is_idle
@@ -323,6 +327,27 @@ class Connection(asyncio.Protocol):
         self.replies.cut_at(0)
         self._end_input()  # closing can take a while, and no pop may consume an element in that time
         self.close()
+
+    def retire(self) -> None:
+        """Start and resubmit no more requests, and close once the proposed writes are answered or time out.
+
+        A connection that only subscribes stays open until it sends a data command.
+        """
+        session = self.session
+        client = self.client
+        self.state.is_retired = True
+        only_subscribes = session.is_only_subscriber or (
+            session.is_subscribed and not session.last_write_index
+        )
+        if only_subscribes and not client.owes_replies:
+            client.adopt_session()
+            return
+        client.stop()
+        self._end_input()
+        # An HTTP request whose command has started reports the outcome itself.
+        may_close = self.is_drained if session.is_http else not client.is_writing
+        if may_close:
+            self.hang_up()
 
     def drain(self) -> None:
         """Stop accepting requests and discard further input, but stay open to answer in-flight requests."""
@@ -417,7 +442,7 @@ class Connection(asyncio.Protocol):
                 self._output_bytes += size_bytes
                 transport.write(data)
         is_ending = (self.session.is_closing or self.state.has_ended) and not self.discards_input
-        if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
+        if is_ending and self.client.is_finished:
             self.close()
         elif data is None or self.is_reading_paused:
             if self.replies.waiting_bytes != self._checked_bytes:
@@ -657,7 +682,8 @@ class Connection(asyncio.Protocol):
         # A client whose login is pending can't wait for memory yet, so it must not buffer much.
         read_ahead_bytes = _READ_AHEAD_BYTES if self.session.is_authenticated else 0
         is_full = queue.unparsed_bytes > read_ahead_bytes and not self.is_slow
-        if self.discards_input or (self.client.is_popping and not self.is_slow):
+        is_thawing = self._context.thaw.is_active and self.session.is_authenticated
+        if self.discards_input or is_thawing or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX

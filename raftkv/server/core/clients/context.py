@@ -26,6 +26,7 @@ from raftkv.server.core.clients.blocked_keys import BlockedKeys
 from raftkv.server.core.clients.other_shards import OtherShards
 from raftkv.server.core.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.core.clients.push import send_invalidation, show_script_calls
+from raftkv.server.core.clients.thaw import Thaw
 from raftkv.server.core.clients.waiting import BlockingCommands, Pause
 from raftkv.server.core.command_table import (
     CommandSpec,
@@ -110,6 +111,7 @@ class ServerContext:
         "pubsub",
         "stall_end_ns",
         "table",
+        "thaw",
         "tick_ns",
         "tracked",
         "unconfirmed_logins",
@@ -146,6 +148,7 @@ class ServerContext:
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
         self.pause = Pause()
+        self.thaw = Thaw(clock)
         self.blocking = BlockingCommands(clock, lambda: group.core.match_indexes)
         group.add_iteration_listener(self.blocking.check_replicas)
         self.tracked = TrackedKeys(
@@ -398,7 +401,7 @@ class ServerContext:
     @property
     def tick_due_ns(self) -> int:
         """The monotonic time at which `on_tick` must next run, to check or resume a waiting client."""
-        if self._watched or self._deferred or self.budget.needs_ticks:
+        if self._watched or self._deferred or self.budget.needs_ticks or self.thaw.is_active:
             return NOW_NS
         return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 

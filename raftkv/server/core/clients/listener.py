@@ -73,6 +73,9 @@ class Clients:
         self._shard_number = context.executor.keyspace.shard_number
         self.accepted_count = 0
         self.rejected_count = 0
+        context.group.add_deposed_listener(self._on_deposed)
+        context.group.writes.hold_while(context.thaw.check)
+        context.thaw.add_listener(self._on_thaw)
 
     def adopt(self, config: ServerConfig) -> None:
         """Apply a new configuration to new and existing connections."""
@@ -293,6 +296,7 @@ class Clients:
     def on_tick(self) -> None:
         """Do the periodic work: detect outages, resume waiting clients, and close slow or idle clients."""
         context = self.context
+        context.thaw.on_tick(context.input_bytes + self.accepted_count)
         self._resume_reading()
         if context.maybe_change_availability():
             self._on_availability()
@@ -319,6 +323,28 @@ class Clients:
                 buffers.add(state.input_bytes, state.output_bytes)
         self.buffers = buffers
         self._checked_ns = now_ns
+
+    def _on_thaw(self) -> None:
+        """Handle the start or the end of the recovery from a freeze."""
+        for connection in self._connections.values():
+            connection.client.wait_for_thaw()
+            connection.throttle()
+        self.context.group.wake()
+
+    def _on_deposed(self) -> None:
+        """Disconnect the standalone clients of a deposed leader, as Redis Sentinel does for an old master.
+
+        Otherwise this node would forward their requests, which can undo acknowledged writes:
+
+        1. The leader becomes unreachable. A client's `SET order pending` times out.
+        2. The client retries at the new leader, and then sends `SET order paid`. Both are acknowledged.
+        3. The old leader comes back, receives the first attempt, and forwards it.
+
+        Cluster clients are redirected instead of being forwarded, so they can stay.
+        """
+        for connection in list(self._connections.values()):
+            if connection.session.is_standalone:
+                connection.retire()
 
     def _on_availability(self) -> None:
         """Handle a change in node availability by mimicking a Redis server that restarts and loads its data.

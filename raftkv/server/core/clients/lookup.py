@@ -62,11 +62,12 @@ class Lookup:
         Call this after commands that change the state, such as AUTH, RESET, MULTI and EXEC.
         """
         session = self._session
+        has_no_data = session.connection.is_loading or session.connection.is_retired
         state = (
             session.is_authenticated,
             session.queued is not None,
             session.is_only_subscriber,
-            session.connection.is_loading,
+            has_no_data,
             session.user,
             self.predates_users,
             session.is_at_wrong_shard,
@@ -98,7 +99,7 @@ class Lookup:
         elif session.is_only_subscriber:
             self.resolve = self._resolve_subscribed
             self.known = _no_fast_lookup
-        elif session.connection.is_loading:
+        elif has_no_data:
             self.resolve = self._resolve_loading
             self.known = _no_fast_lookup
         elif session.queued is not None:
@@ -145,18 +146,21 @@ class Lookup:
         return spec
 
     def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
-        """Return the spec of a request while the node is unavailable. Data commands raise -LOADING."""
+        """Return the spec of a request on a connection that cannot run data commands."""
         return self._unless_loading(self._resolve_allowed(args))
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
         """Return `spec`. While the node is unavailable, raise -LOADING for PING and data commands instead.
 
-        Other commands are allowed, because operators need them during an outage.
+        Other commands are allowed, because operators need them during an outage. On a retired connection,
+        data commands raise an error that closes it.
         """
         needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)
+        if self._session.connection.is_retired and spec.route is not LOCAL:
+            raise CommandError(errors.LEADER_CHANGED)
         return spec
 
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:

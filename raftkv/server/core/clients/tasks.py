@@ -129,6 +129,7 @@ class Task:
         self.is_popping = False
         #: True while the task waits for the reply to a write.
         self.is_writing = False
+        self._may_write = True
         self._work: Work | None = None
         #: False while the `async` handler of a command in a transaction runs.
         self._may_block = True
@@ -186,6 +187,10 @@ class Task:
         EXEC uses this so that a permission change cannot fail commands that have already run.
         """
         self.requests = [(spec, args)]
+
+    def stop_writing(self) -> None:
+        """Reject every write that the task submits from now on."""
+        self._may_write = False
 
     def end(self) -> None:
         """Cancel the task, because the connection is closed."""
@@ -264,7 +269,7 @@ class Task:
             if self.is_popping and self.session.connection.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_permissions()
-        if not context.takes_writes(forwards=True):
+        if not (self._may_write and context.takes_writes(forwards=True)):
             return context.refusal()
         try:
             batch = context.group.writes.submit(self, 0, self.session.context, [command], size_bytes)

@@ -44,8 +44,9 @@ def test_waiting_for_the_write_queue_does_not_count_as_waiting_for_a_leader() ->
     writes.pipelines_bytes_max = 0
     client.send(SLOW)
     step_until(cluster, lambda: not writes.queue.has_any)
+    cluster.settle()  # without a tick, so that the last request resumes during the election
     cluster[1].group.transfer_to(2)
-    while cluster[1].group.is_leader:  # without a tick, so the last request resumes during the election
+    while cluster[1].group.is_leader:
         cluster.iterate()
         cluster.sync()
         cluster.deliver()

@@ -1,0 +1,229 @@
+"""A node that was deposed or frozen does not replay the writes that its clients have retried elsewhere."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.clock import MILLISECOND
+from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.support.driven.stepping import SLOW, step, step_until, with_slow_scripts
+
+WRITES = [
+    ["SET k old"],
+    ["MULTI", "SET k old", "EXEC"],
+    ["WATCH other", "MULTI", "SET k old", "EXEC"],
+    ["GET k", "SET k old"],
+]
+with_any_write = pytest.mark.parametrize("requests", WRITES, ids=["plain", "multi", "watch", "after a read"])
+
+
+def depose(cluster: Cluster) -> None:
+    """Partition node 1 until another leader has set k to "new"."""
+    cluster.isolate(1)
+    cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
+    assert cluster.leader.ask("SET k new") == [b"OK"]
+    cluster.heal()
+    cluster.run(300)
+
+
+def freeze(node: Node, ms: int = 2000, *, cpu_ms: int = 0) -> None:
+    """Stop a node while the others run. It has not ticked yet when this returns."""
+    node.tick()
+    node.is_stopped = True
+    node.cluster.run(ms)
+    node.clock.waited_ns += (ms - cpu_ms) * MILLISECOND
+    node.is_stopped = False
+
+
+# -- a deposed leader ---------------------------------------------------------------------------
+
+
+@with_any_write
+def test_a_deposed_leader_resubmits_nothing(requests: list[str]) -> None:
+    """The node cannot know that the client has given up, because the close may be stuck in the network."""
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.socket.close = lambda: None  # as if it waited for unsent bytes
+    cluster.isolate(1)
+    client.send(*requests)
+    depose(cluster)
+    assert cluster.leader.ask("GET k") == [b"new"]
+
+
+def test_a_command_that_was_still_reading_does_not_write_afterward() -> None:
+    cluster = three_nodes(clock_drift_percent=40)
+    client = cluster[1].connect_standalone()
+    client.socket.close = lambda: None
+    client.ask("WATCH other", "MULTI", "SET k old")
+    cluster.isolate(1)
+    cluster.run_until(lambda: not cluster[1].core.lease_is_valid(cluster[1].clock.ns))
+    client.send("EXEC")
+    depose(cluster)
+    assert cluster.leader.ask("GET k") == [b"new"]
+
+
+def test_a_deposed_leader_closes_only_its_standalone_connections() -> None:
+    cluster = three_nodes(with_sentinel=True)
+    _idle, blocked, mixed = closed = [cluster[1].connect_standalone() for _ in range(3)]
+    blocked.ask("BLPOP jobs 0")
+    mixed.ask("HELLO 3", "SET a 1", "SUBSCRIBE news")
+    kept = [cluster[1].connect(), cluster[1].connect_sentinel(), cluster[2].connect_standalone()]
+    cluster.isolate(1)
+    cluster.run_until(lambda: not cluster[1].group.is_leader)
+    assert [(client.is_closed, client.take()) for client in closed] == [(True, b"")] * 3
+    kept.append(later := cluster[1].connect_standalone())
+    depose(cluster)
+    assert not any(client.is_closed for client in kept)
+    assert later.ask("INCR n") == [1]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_subscriber_stays_until_it_sends_a_data_command(protocol: int) -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.ask(f"HELLO {protocol}", "SUBSCRIBE news")
+    depose(cluster)
+    cluster.leader.ask("PUBLISH news hello")
+    assert client.replies() == [[b"message", b"news", b"hello"]]
+    assert client.ask("UNSUBSCRIBE", "PING", "SET k old") == [[b"unsubscribe", b"news", 0], b"PONG"]
+    assert client.is_closed
+    assert cluster.leader.ask("GET k") == [b"new"]
+
+
+@pytest.mark.parametrize(
+    ("requests", "reply"),
+    [
+        (["LPOP q"], b"job"),
+        (["BLPOP q 0"], [b"q", b"job"]),
+        (["WATCH q", "MULTI", "LPOP q", "EXEC"], [b"job"]),
+    ],
+)
+def test_a_deposed_leader_answers_its_proposals_that_commit(requests: list[str], reply: object) -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.ask("RPUSH q job")
+    cluster.cut |= {(2, 1), (3, 1)}
+    client.ask(*requests, "PING", "SET k old")
+    depose(cluster)
+    assert (client.replies(), client.is_closed) == ([reply], True)
+    assert cluster.leader.ask("GET k") == [b"new"]
+
+
+def test_a_failed_transfer_does_not_excuse_a_later_election() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    cluster.isolate(2)
+    cluster[1].group.transfer_to(2)
+    cluster.run(600)
+    cluster.heal()
+    freeze(cluster[1])
+    cluster.run(300)
+    assert client.is_closed
+
+
+def test_a_transfer_to_a_node_with_a_slow_disk_closes_nothing() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    cluster[2].disk.is_slow = True
+    cluster.cut.add((2, 1))
+    cluster[1].group.transfer_to(2)
+    cluster.run(700)
+    cluster.heal()
+    cluster.run(300)
+    assert (cluster.leader, client.ask("INCR n")) == (cluster[2], [1])
+
+
+# -- a frozen node ------------------------------------------------------------------------------
+
+
+@with_any_write
+@pytest.mark.parametrize("state", ["read", "unread", "not accepted"])
+def test_a_frozen_follower_drops_the_requests_of_closed_clients(requests: list[str], state: str) -> None:
+    cluster = three_nodes()
+    leaving, staying = (cluster[2].connect_standalone() for _ in range(2))
+    if state == "read":
+        leaving.send(*requests)
+    freeze(cluster[2])
+    assert cluster[1].ask("SET k new") == [b"OK"]
+    if state == "not accepted":
+        leaving = cluster[2].connect_standalone()
+    if state != "read":
+        leaving.send(*requests)
+    staying.send("INCR n")
+    cluster.run(30)
+    leaving.end()
+    cluster.run(300)
+    assert (cluster[1].ask("GET k"), staying.replies()) == ([b"new"], [1])
+
+
+def test_the_close_is_found_behind_a_long_pipeline() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    freeze(node)
+    for _ in range(30):
+        assert client.socket.is_reading()
+        client.send([b"SET", b"k", bytes(100_000)])
+        node.cluster.run(10)
+    client.socket.reset()
+    node.cluster.run(100)
+    assert node.ask("EXISTS k") == [0]
+
+
+def test_forwarded_writes_that_the_leader_has_suspended_do_not_resume() -> None:
+    cluster = with_slow_scripts(50)
+    client = cluster[2].connect_standalone()
+    client.send(*[SLOW] * 60)
+    step_until(cluster, client.take)
+    cluster[2].is_stopped = True
+    began_ns = cluster[2].clock.ns
+    while cluster[1].group.writes.queue.has_any:
+        cluster[1].tick()
+        cluster.iterate()
+        cluster.sync()
+        cluster.deliver()
+    cluster.run(500)
+    cluster[2].clock.waited_ns += cluster[2].clock.ns - began_ns
+    assert int(cluster[1].ask("GETDEL n")[0]) < 60
+    cluster.heal()
+    step(cluster)
+    client.end()
+    cluster.run(500)
+    assert cluster[1].ask("GET n") == [None]
+
+
+def send_and_close(client: Client) -> None:
+    client.send("INCR n")
+    client.end()
+    client.cluster.run(200)
+
+
+@pytest.mark.parametrize("cpu_ms", [5000, 200], ids=["idle machine", "overloaded machine"])
+def test_a_long_command_is_not_a_freeze(cpu_ms: int) -> None:
+    node = single_node()
+    freeze(node, 5000, cpu_ms=cpu_ms)
+    send_and_close(node.connect_standalone())
+    assert node.ask("GET n") == [b"1"]
+
+
+def test_sending_and_closing_works_as_soon_as_the_node_responds_again() -> None:
+    node = single_node()
+    freeze(node)
+    node.tick()
+    client = node.connect_standalone()
+    client.send("PING")
+    node.cluster.run_until(client.replies, 200)
+    send_and_close(client)
+    assert node.ask("GET n") == [b"1"]
+
+
+def test_repeated_freezes_of_all_nodes_and_constant_input_only_delay_requests() -> None:
+    cluster = three_nodes()
+    clients = [node.connect_standalone() for node in cluster.nodes.values()]
+    for count in range(110):
+        for node, client in zip(cluster.nodes.values(), clients, strict=True):
+            if count % 40 == 0:
+                node.clock.advance(2000)
+                node.clock.waited_ns += 2000 * MILLISECOND
+            client.send(f"INCR n{node.node_id}")
+        cluster.run(10)
+    assert [client.replies() for client in clients] == [list(range(1, 111))] * 3
