@@ -112,9 +112,12 @@ class RunningNode:
             if await self._unless_stopped(self._start(node, serve_http)):
                 await self._stop.wait()
                 self._server.is_stopping = True
+                clients = self._server.clients
+                clients.context.blocked_keys.close()
                 await node.transfer_to_successor()
+                await clients.wait_for_consumers()
                 self.server = self.reports = None
-                await self._server.clients.drain()
+                await clients.drain()
         log.info("stopped", extra={"event": "stop"})
 
     def stop(self) -> None:

@@ -11,8 +11,6 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import NoAnswer
 
-pytestmark = pytest.mark.slow
-
 #: The pipeline that each client sends. Only an increment has an integer or an array as its reply.
 PIPELINES: list[list[tuple[str | bytes | int, ...]]] = [
     [("INCR", "n")],
@@ -43,6 +41,7 @@ async def count_until_closed(
     [("a", 0, 0.02), ("abc", 0, 0.02), ("abc", 1, 0.02), ("a", 0, 1.5), ("abc", 0, 0.6), ("abc", 1, 0.6)],
     ids=["single", "leader", "follower", "slow single", "slow leader", "slow follower"],
 )
+@pytest.mark.slow
 @scenario
 async def test_every_executed_write_is_answered(
     world: World, names: str, position: int, sync_seconds: float
@@ -66,11 +65,12 @@ async def test_every_executed_write_is_answered(
     assert int(await stopping.call("GET", "n")) == answered_count
 
 
+@pytest.mark.slow
 @scenario
-async def test_idle_and_blocked_clients_do_not_delay_a_shutdown(world: World) -> None:
+async def test_clients_other_than_blocking_consumers_do_not_delay_a_shutdown(world: World) -> None:
     (node,) = await world.bootstrap("a")
     wires = []
-    for request in ("PING", "BLPOP jobs 0", "XREAD BLOCK 0 STREAMS s 0", "WAIT 5 0", "SUBSCRIBE c", "MULTI"):
+    for request in ("PING", "LPOP jobs", "XREAD BLOCK 0 STREAMS s 0", "WAIT 5 0", "SUBSCRIBE c", "MULTI"):
         wires.append(await node.connect())
         wires[-1].send([tuple(request.split())])
     await asyncio.sleep(0.1)
@@ -80,6 +80,7 @@ async def test_idle_and_blocked_clients_do_not_delay_a_shutdown(world: World) ->
 
 
 @pytest.mark.parametrize("pause_seconds", [3, 60])
+@pytest.mark.slow
 @scenario
 async def test_a_client_has_five_seconds_to_read_its_last_replies(world: World, pause_seconds: int) -> None:
     (node,) = await world.bootstrap("a")
@@ -97,6 +98,7 @@ async def test_a_client_has_five_seconds_to_read_its_last_replies(world: World, 
     assert world.now - began == pytest.approx(min(pause_seconds, 5), abs=0.5)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_without_a_quorum_stops_within_its_request_timeout(world: World) -> None:
     leader, *_ = await world.bootstrap()
@@ -108,3 +110,50 @@ async def test_a_node_without_a_quorum_stops_within_its_request_timeout(world: W
     await leader.stop()
     assert world.now - began < 6
     assert str(await wire.receive(world.now + 1)).startswith("UNKNOWN")
+
+
+async def work(machine: Machine, pop: str) -> None:
+    """Take jobs until the connection closes. Like Celery, record each job with a second request."""
+    wire = await machine.connect()
+    with contextlib.suppress(NoAnswer):
+        while True:
+            wire.send([tuple(pop.split())])
+            assert await wire.receive(machine.kernel.now + 60), "the queue is not empty"
+            await asyncio.sleep(0.3)
+            wire.send([("INCR", "recorded")])
+            await wire.receive(machine.kernel.now + 60)
+
+
+@pytest.mark.parametrize(
+    ("position", "sync_seconds"),
+    [(0, 0), pytest.param(1, 0, marks=pytest.mark.slow), pytest.param(1, 0.4, marks=pytest.mark.slow)],
+    ids=["leader", "follower", "slow disks"],
+)
+@scenario
+async def test_workers_can_record_every_job_that_they_took(
+    world: World, position: int, sync_seconds: float
+) -> None:
+    group = await world.bootstrap()
+    stopping, other = group[position], group[2]
+    await other.call("XGROUP", "CREATE", "stream", "g", "0", "MKSTREAM")
+    fill = """for n = 1, 30 do
+        redis.call('RPUSH', 'list', n)
+        redis.call('ZADD', 'zset', n, n)
+        redis.call('XADD', 'stream', '*', 'n', n)
+    end"""
+    await other.call("EVAL", fill, 0)
+    pops = ["BRPOP list 0.1", "BLMOVE list taken LEFT LEFT 0", "BZPOPMIN zset 0"]
+    pops.append("XREADGROUP GROUP g c COUNT 1 BLOCK 100 STREAMS stream >")
+    for machine in group:
+        machine.disk.slow(sync_seconds, "sync")
+    workers = [asyncio.create_task(work(stopping, pop)) for pop in pops]
+    await asyncio.sleep(0.1)
+
+    stopping.terminate()
+    await asyncio.sleep(0.5)
+    assert await other.call("BLPOP", "list", 0), "clients of other nodes still get jobs"
+    await asyncio.gather(*workers)
+
+    popped_count = 59 - await other.call("LLEN", "list") - await other.call("ZCARD", "zset")
+    read_count, *_ = await other.call("XPENDING", "stream", "g")
+    assert (popped_count, read_count, await other.call("GET", "recorded")) == (3, 1, b"4")

@@ -98,6 +98,8 @@ class BlockedKeys:
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
         self._is_scheduled = False
+        #: True once the node is shutting down, and blocking commands must not consume anything.
+        self.is_closed = False
         #: When to recheck a queue even if its key has not changed. This is cluster time, which may jump.
         self._timers_ms: dict[_Name, int] = {}
         #: Invariant: no timer is earlier.
@@ -118,6 +120,10 @@ class BlockedKeys:
     def group_keys_count(self) -> int:
         """Number of keys on which clients are blocked in XREADGROUP."""
         return len({(db, key) for db, key, wanted in self._queues if isinstance(wanted, EntriesForGroup)})
+
+    def close(self) -> None:
+        """Stop handing out elements to blocking consumers, because the node is shutting down."""
+        self.is_closed = True
 
     def add(self, client: BlockedClient) -> None:
         self._listeners.count_memory(client.size_bytes)

@@ -40,6 +40,7 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
     Raises CommandError for invalid arguments, a key of the wrong type, a redirect or a cluster outage.
     """
     pop = read_pop(args)
+    task.session.note_consumer()
     task.redirect(pop.keys[0], is_write=True)
     context = task.context
     late_ns = context.clock.now_ns() + context.group.core.election_timeout_ns
@@ -47,7 +48,8 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
     has_element = await task.read(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
     # As in Redis, a pop that does not have to wait also serves a half-closed connection. After an outage,
     # however, the client has probably given up, and the element would be lost.
-    if task.session.connection.has_ended and has_element and context.clock.now_ns() < late_ns:
+    may_pop = has_element and not context.blocked_keys.is_closed
+    if task.session.connection.has_ended and may_pop and context.clock.now_ns() < late_ns:
         reply = await _try_pop(task, pop, args)
         return _hang_up(task) if reply is NULL_ARRAY else reply
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
@@ -72,12 +74,15 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
         kinds[:] = map(EntriesAfter, ids)
 
     if spec.may_write:
+        task.session.note_consumer()
         kinds += [EntriesForGroup(read.names[0], read.idle_ms_min, task.context.group.now_ms)] * len(
             read.keys
         )
         attempt = partial(_try_write, task, args)  # it adds a deadline
         await task.wait_for_leader()
         task.redirect(read.keys[0], is_write=True)
+        if task.context.blocked_keys.is_closed:
+            return await _wait_for_shutdown(task, read.keys[0])
         reply = await task.submit(args)
     else:
         attempt = partial(_try_read, task, spec, args)
@@ -152,6 +157,8 @@ async def _wait(
                 await task.wait_for_leader()
             if session.connection.has_ended:
                 return _hang_up(task)
+            if is_write and context.blocked_keys.is_closed:
+                return await _wait_for_shutdown(task, keys[0])
             reply = await attempt()
             if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
                 return reply
@@ -163,6 +170,18 @@ async def _wait(
         context.blocked_keys.redirectable.discard(session.client_id)
         del context.blocked_keys.slots[session.client_id]
         context.blocking.remove(session.client_id)
+
+
+async def _wait_for_shutdown(task: Task, key: bytes) -> Reply:
+    """Keep a consumer blocked until the node closes its connection. Raises CommandError for a redirect.
+
+    The command's timeout no longer applies, because a null reply would claim that there is nothing to
+    consume.
+    """
+    while not task.session.connection.has_ended:
+        task.redirect(key, is_write=True)
+        await task.wait_for_tick()
+    return _hang_up(task)
 
 
 def _hang_up(task: Task) -> Reply:

@@ -28,6 +28,8 @@ from raftkv.server.core.status import ClientBuffers
 _CLOSE_TIMEOUT_NS: Final = 5_000_000_000
 #: Grace period during shutdown for running queued writes and for clients to stop sending.
 _GRACE_NS: Final = 1_000_000_000
+#: How long a stopping node keeps serving after the last job that it handed out.
+_CONSUMERS_SECONDS: Final = 1.0
 #: A client is considered to have stopped sending after this long without input.
 _QUIET_SECONDS: Final = 0.05
 #: Interval between checks for idle clients and slow readers.
@@ -125,6 +127,20 @@ class Clients:
         factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
         self._listeners.append(bound.listen(factory, current_context, limits))
+
+    async def wait_for_consumers(self) -> None:
+        """After `BlockedKeys.close`, give blocking consumers time to record the jobs that they already have.
+
+        Celery, for example, pops a job and then saves it as unacknowledged. If the second request failed, the
+        job would be lost. The time counts from the last pop, which a slow disk or an election may delay.
+        """
+        clock = self.context.clock
+        consumers = [each.client for each in self._connections.values() if each.session.is_consumer]
+        end_ns = clock.now_ns() + _CLOSE_TIMEOUT_NS
+        while clock.now_ns() < end_ns and any(each.is_popping and each.is_writing for each in consumers):
+            await asyncio.sleep(_QUIET_SECONDS)
+        if consumers:
+            await asyncio.sleep(_CONSUMERS_SECONDS)
 
     async def drain(self) -> None:
         """Stop accepting connections and starting requests, and close each connection after its last reply.

@@ -198,6 +198,7 @@ class Task:
             self._work.close()
         self._work = None
         self.requests = ()
+        self.is_popping = False
         self._answer = lambda _reply: None
         self._on_step = lambda _wait: None
         self._is_confirmed = lambda: False
