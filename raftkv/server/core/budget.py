@@ -13,6 +13,9 @@ No single request or reply may exceed a third of the budget, so the oldest one a
 overhead is deducted from the first two parts, down to half their size. Unauthenticated clients never wait,
 and have a separate limit.
 
+Slow readers can occupy the first three parts indefinitely. A request or reply of ordinary size then gets a
+*loan* from the headroom, because its client would otherwise time out and retry; see `MemoryBudget._may_lend`.
+
 Memory is reclaimed from a client in three cases:
 
 * The client is stalled: it has sent or read almost nothing for seconds, while others wait for its memory.
@@ -39,6 +42,8 @@ from raftkv.server.core.config.runtime import ServerSettings
 UNCOUNTED_BYTES_MAX: Final = 4 << 10
 #: The largest request or reply that counts as small.
 SMALL_BYTES_MAX: Final = 64 << 10
+#: The most memory that a request or reply of ordinary size uses. A megabyte sent over HTTP needs three.
+_ORDINARY_BYTES_MAX: Final = 4 << 20
 
 #: A client is stalled if it transfers less than `_PROGRESS_BYTES_MIN` within this time.
 _STALL_NS: Final = 3_000_000_000
@@ -86,6 +91,9 @@ class Holder(Protocol):
     def measure(self) -> Usage:
         """Return the client's current memory usage and the number of bytes that it has transferred."""
 
+    def is_lagging(self) -> bool:
+        """True if the client's socket has unsent output, even if only in the kernel."""
+
     def release_memory(self, *, must_close: bool) -> None:
         """Free at least half of the client's memory, disconnecting it if necessary or if `must_close`."""
 
@@ -115,6 +123,8 @@ class _Account:
     pool: _Pool = "small"
     #: The part of `size_bytes` that was granted.
     granted_bytes: int = 0
+    #: The part of `granted_bytes` that is a loan from the headroom.
+    lent_bytes: int = 0
     #: True once the client has used the reserve for the oldest request.
     has_borrowed: bool = False
     #: True if the client, while it is the oldest, may use five sixths of the budget to break a deadlock.
@@ -154,6 +164,9 @@ class MemoryBudget:
         #: By client id, oldest first.
         self._accounts: dict[int, _Account] = {}
         self._pool_bytes: dict[_Pool, int] = {"small": 0, "large": 0, "anonymous": 0}
+        #: The totals of `Usage.reply_bytes` and `lent_bytes` over all accounts.
+        self._output_bytes = 0
+        self._lent_bytes = 0
         #: Size of the replies that were granted since the last tick.
         self._replied_bytes = 0
         self._measured_ns = 0
@@ -205,8 +218,8 @@ class MemoryBudget:
     def remove(self, client_id: int) -> None:
         """Unregister a disconnected client, and cancel its pending grants."""
         self._holders.pop(client_id, None)
-        if (account := self._accounts.pop(client_id, None)) is not None:
-            self._pool_bytes[account.pool] -= account.size_bytes
+        if (account := self._accounts.get(client_id)) is not None:
+            self._drop(account)
 
     # -- granting ---------------------------------------------------------------------------
 
@@ -214,7 +227,7 @@ class MemoryBudget:
         """Request memory for more input. Return True if granted now, or else call `resume` when granted."""
         account = self._measure(client_id)
         account.input_wait = None
-        if account.usage.is_anonymous or self._fits(account, size_bytes):
+        if account.usage.is_anonymous or self._maybe_find_space(account, size_bytes, is_reply=False):
             self._grant(account, size_bytes)
         else:
             account.input_wait = _Wait(size_bytes, resume)
@@ -228,7 +241,8 @@ class MemoryBudget:
         """
         account = self._measure(client_id)
         has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
-        if (has_time or size_bytes <= SMALL_BYTES_MAX) and self._fits(account, size_bytes):
+        may_build = has_time or size_bytes <= SMALL_BYTES_MAX
+        if may_build and self._maybe_find_space(account, size_bytes, is_reply=True):
             self._replied_bytes += size_bytes
             self._grant(account, size_bytes)
             return True
@@ -244,7 +258,38 @@ class MemoryBudget:
         if (account := self._accounts.get(client_id)) is not None:
             account.reserved_bytes = 0
 
-    def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
+    def _maybe_find_space(
+        self, account: _Account, size_bytes: int, oldest: _Account | None = None, *, is_reply: bool
+    ) -> bool:
+        """Return True if `size_bytes` can be granted now. Record a loan if that takes one."""
+        if self._fits(account, size_bytes, oldest):
+            return True
+        if not self._may_lend(account, size_bytes, is_reply=is_reply):
+            return False
+        # The loan covers what the client already holds, because that leaves the reserve for small requests.
+        self._set_loan(account, account.size_bytes + size_bytes)
+        return True
+
+    def _set_loan(self, account: _Account, size_bytes: int) -> None:
+        self._lent_bytes += size_bytes - account.lent_bytes
+        account.lent_bytes = size_bytes
+
+    def _may_lend(self, account: _Account, size_bytes: int, *, is_reply: bool) -> bool:
+        """True if a request or reply of ordinary size may borrow memory to get past others' unsent output.
+
+        A client's own loan does not count against it. The latest borrower can therefore always finish, even
+        if many partial requests hold loans. Replies stop borrowing before requests do, because they can
+        become unsent output themselves. For the same reason, a client that is slow to read gets no loan.
+        """
+        unit_bytes = self._sixth_bytes // 3
+        total_bytes = account.size_bytes + size_bytes
+        if total_bytes > min(unit_bytes, _ORDINARY_BYTES_MAX) or self._output_bytes < self._share_bytes // 2:
+            return False
+        others_bytes = self._lent_bytes - account.lent_bytes
+        has_space = others_bytes <= (unit_bytes if is_reply else 2 * unit_bytes)
+        return has_space and not self._holders[account.client_id].is_lagging()
+
+    def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None) -> bool:
         """True if the client `account` can be granted `size_bytes` of additional memory now.
 
         Part of the budget is reserved for the client with the oldest request. Pass that client as `oldest`
@@ -335,7 +380,9 @@ class MemoryBudget:
             if (
                 wait is not None
                 and (has_time or wait.size_bytes <= SMALL_BYTES_MAX)
-                and self._fits(account, wait.size_bytes, oldest)
+                and self._maybe_find_space(
+                    account, wait.size_bytes, oldest, is_reply=wait is account.reply_wait
+                )
             ):
                 self._resume(account, wait)
                 has_resumed = True
@@ -375,7 +422,7 @@ class MemoryBudget:
             account.reserved_bytes = wait.size_bytes
             self._replied_bytes += wait.size_bytes
         self._grant(account, wait.size_bytes)
-        if account.pool == "large":
+        if account.pool == "large" and not account.lent_bytes:
             self._last_resume_ns = self._clock.now_ns
         wait.resume()
 
@@ -401,6 +448,9 @@ class MemoryBudget:
         if account is None:
             account = _Account(client_id, usage, now_ns, transferred_bytes, transferred_bytes)
             self._accounts[client_id] = account
+        else:
+            self._output_bytes -= account.usage.reply_bytes
+        self._output_bytes += usage.reply_bytes
         account.usage = usage
         if not usage.awaits_node:  # the read was rejected instead of running again
             account.reserved_bytes = 0
@@ -434,6 +484,8 @@ class MemoryBudget:
         self._pool_bytes[account.pool] += size_bytes
         account.size_bytes = size_bytes
         account.granted_bytes = min(account.granted_bytes, size_bytes)
+        if account.lent_bytes > size_bytes:
+            self._set_loan(account, size_bytes)
         account.peak_bytes = max(account.peak_bytes, size_bytes)
         if not self.is_tight and self.used_bytes > self._share_bytes:
             self.is_tight = True
@@ -442,8 +494,13 @@ class MemoryBudget:
 
     def _drop_if_empty(self, account: _Account) -> None:
         if account.size_bytes <= UNCOUNTED_BYTES_MAX and account.wait is None:
-            self._pool_bytes[account.pool] -= account.size_bytes
-            del self._accounts[account.client_id]
+            self._drop(account)
+
+    def _drop(self, account: _Account) -> None:
+        self._pool_bytes[account.pool] -= account.size_bytes
+        self._output_bytes -= account.usage.reply_bytes
+        self._lent_bytes -= account.lent_bytes
+        del self._accounts[account.client_id]
 
     # -- reclaiming memory ------------------------------------------------------------------
 

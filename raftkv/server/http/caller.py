@@ -167,6 +167,10 @@ class Caller(asyncio.Transport):
             usage.transferred_bytes += self.http.progress_bytes
         return usage
 
+    def is_lagging(self) -> bool:
+        """Return False, because a response is only written after its commands have run."""
+        return False
+
     def release_memory(self, *, must_close: bool) -> None:
         """Abort this request to free its buffers for other clients.
 

@@ -597,6 +597,10 @@ class Connection(asyncio.Protocol):
             session.is_evictable,
         )
 
+    def is_lagging(self) -> bool:
+        """True if the socket has unsent output, even if only in the kernel."""
+        return self._transport is not None and unsent_bytes_of(self._transport) > 0
+
     def release_memory(self, *, must_close: bool) -> None:
         """Free at least half of the client's memory, disconnecting it if necessary or if `must_close`."""
         usage = self.measure()

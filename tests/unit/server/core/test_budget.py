@@ -136,6 +136,49 @@ def test_small_commands_do_not_wait_behind_large_ones() -> None:
     assert b"clients_waiting_for_memory:1\r" in small.ask("INFO clients")[0]
 
 
+def fill_with_messages(node: Node, subscribers_count: int) -> list[Client]:
+    """Return subscribers whose unread messages use two thirds of the budget."""
+    subscribers = [node.connect_standalone() for _ in range(subscribers_count)]
+    for subscriber in subscribers:
+        subscriber.ask("SUBSCRIBE news")
+        subscriber.socket.is_stuck = True
+    publisher = node.connect_standalone()
+    for _ in range(4):
+        publisher.ask([b"PUBLISH", b"news", bytes(BUDGET_BYTES // 6 // subscribers_count)])
+    return subscribers
+
+
+@pytest.mark.parametrize("subscribers_count", [10, 40], ids=["large backlogs", "small backlogs"])
+def test_ordinary_requests_and_replies_do_not_wait_for_slow_subscribers(subscribers_count: int) -> None:
+    """Together they need more than the headroom, and the transactions grow in steps."""
+    node = small_node()
+    value = bytes(100 * KB)
+    node.ask([b"SET", b"a", value])
+    subscribers = fill_with_messages(node, subscribers_count)
+    peers = [
+        Peer(node, each) for each in [[[b"SET", b"a", value]], ["GET a"], [*TRANSACTION[:9], "EXEC"]] * 6
+    ]
+    for _ in range(100):
+        for peer in peers:
+            peer.step(4 * KB)
+        node.cluster.run(10)
+    assert [peer.client.replies()[-1:] for peer in peers] == [[b"OK"], [value], [[b"OK"] * 8]] * 6
+    assert not any(subscriber.is_closed for subscriber in subscribers)
+
+
+def test_unread_ordinary_replies_are_bounded_and_do_not_delay_an_ordinary_request() -> None:
+    node = small_node()
+    node.ask([b"SET", b"a", bytes(100 * KB)])
+    readers = [Peer(node, ["GET a"]) for _ in range(40)]
+    for reader in readers:
+        reader.step()
+    node.cluster.run(500)
+    assert sum(reader.client.held_bytes for reader in readers) <= BUDGET_BYTES * 5 // 6
+    serve(node, [writer := Peer(node, [[b"SET", b"b", bytes(100 * KB)]])])
+    assert writer.client.replies() == [b"OK"]
+    assert not any(reader.client.is_closed for reader in readers)
+
+
 def test_large_writes_leave_the_write_queue_short_while_memory_is_tight() -> None:
     cluster = three_nodes(in_flight_bytes_max=30 << 20)
     cluster.is_held = True
@@ -249,7 +292,9 @@ def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> 
 def test_requests_that_outgrow_a_small_reservation_do_not_admit_further_ones() -> None:
     """Each takes three times its size after parsing. Together they filled the budget, and failed."""
     node = small_node()
-    fill_with_unread_replies(node)
+    for _ in range(2):
+        node.connect_standalone().send_bytes(packed([[b"SET", b"k", bytes(900 * KB)]])[: 100 * KB])
+        node.cluster.run(1100)
     node.connect_standalone().ask("GET large")  # the oldest request
     peers = [Peer(node, [[b"EXISTS", *[bytes(20)] * 1500]]) for _ in range(20)]
     for peer in peers:
