@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import select
+import signal
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPException
@@ -14,7 +17,7 @@ import pytest
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
-from tests.support.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire
+from tests.support.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire, packed
 
 
 class Setup(NamedTuple):
@@ -97,3 +100,64 @@ def test_sigterm_answers_every_executed_write(setup: Setup) -> None:
     assert executed == {key: count.result() for key, count in counts.items()}
     leader.start()
     cluster.wait_until_healthy()
+
+
+def count_with_pool(key: str, port: int, tls: SSLContext | None) -> bool:
+    """Like a connection pool, check for a close before each request. Return True if no request failed."""
+    sock = socket.create_connection(("127.0.0.1", port), ANSWER_SECONDS_MAX)
+    with tls.wrap_socket(sock, server_hostname="127.0.0.1") if tls else sock as sock:
+        while True:
+            sock.sendall(packed([("INCR", key)]))
+            if not sock.recv(100):
+                return False
+            if select.select([sock], [], [], 0)[0]:
+                return sock.recv(100) == b""
+
+
+def test_sigterm_closes_a_busy_connection_between_two_requests(setup: Setup) -> None:
+    cluster = setup.cluster
+    leader = cluster.wait_for_leader()
+    follower = cluster.followers()[0]
+    with ThreadPoolExecutor(2) as threads:
+        clients = {
+            key: threads.submit(count_with_pool, key, *port)
+            for key, port in zip(("plain", "tls"), setup.ports[follower], strict=True)
+        }
+        try:
+            cluster.wait_for(lambda: all(counter_at(leader, key) for key in clients), "all clients count")
+        finally:
+            follower.terminate()
+    follower.start()
+    cluster.wait_until_healthy()
+    assert [client.result() for client in clients.values()] == [True, True]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_frozen_node_does_not_replay_abandoned_writes(setup: Setup, role: str) -> None:
+    """The clients of the leader stay connected, as if their close had been lost in the network."""
+    cluster = setup.cluster
+    leader = cluster.wait_for_leader()
+    follower, other = cluster.followers()
+    node = leader if role == "leader" else follower
+    keys = [f"{role}:{name}" for name in ("plain", "tls", "http")]
+    with contextlib.ExitStack() as stack, Wire(other.standalone_port) as retrying:
+        wires = [stack.enter_context(Wire(port, tls=tls)) for port, tls in setup.ports[node]]
+        assert [wire.call("PING") for wire in wires] == [b"PONG"] * 2
+        http = stack.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", node.http_port)))
+        http.request("GET", "/livez")
+        http.getresponse().read()
+        node.signal(signal.SIGSTOP)
+        try:
+            retrying.call("BLPOP", "nothing", 1.5)  # long enough for a freeze
+            for wire, key in zip(wires, keys, strict=False):
+                wire.send(("SET", key, "old"))
+            http.request("POST", "/v1/commands", f'["SET", "{keys[2]}", "old"]')
+            if node is follower:
+                stack.close()
+            assert [retrying.call("SET", key, "new") for key in keys] == [b"OK"] * 3
+        finally:
+            node.signal(signal.SIGCONT)
+        cluster.wait_until_healthy()
+        with Wire(node.standalone_port) as wire:
+            wire.call("INCR", "barrier")
+            assert wire.call("MGET", *keys) == [b"new"] * 3

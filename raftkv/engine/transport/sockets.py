@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.system import BYTES_ACKED, NOTSENT_BYTES, enable_keepalive, tcp_info
+from raftkv.engine.system import BYTES_ACKED, IS_LINUX, NOTSENT_BYTES, enable_keepalive, tcp_info
 
 _KEEPALIVE_IDLE_S: Final = 2
 _KEEPALIVE_INTERVAL_S: Final = 1
@@ -53,6 +53,13 @@ def _keep_alive(transport: asyncio.BaseTransport, **options: int) -> None:
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     enable_keepalive(sock, {**options, "TCP_KEEPCNT": _KEEPALIVE_COUNT})
+
+
+def cork(transport: asyncio.BaseTransport) -> None:
+    """On Linux, hold back partial TCP segments, so that the last bytes and the EOF arrive together."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and IS_LINUX:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
 
 
 def acknowledged_bytes(transport: asyncio.BaseTransport) -> int:

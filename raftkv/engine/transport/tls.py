@@ -213,10 +213,20 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         """Send close_notify after the buffered data, and close without waiting for the peer's."""
         self._has_input_ended = True
         if not self._raw.is_closing():
-            with contextlib.suppress(ssl.SSLError):  # raised unless the other side has sent its own
-                self._tls.unwrap()
-            self._raw.write(self._outgoing.read())
+            self._send_close_notify()
             self._raw.close()
+
+    def write_eof(self) -> None:
+        """Send close_notify and the end of the stream. The socket stays open, and its input is discarded."""
+        self._has_input_ended = True
+        self._send_close_notify()
+        self._raw.write_eof()
+
+    def _send_close_notify(self) -> None:
+        with contextlib.suppress(ssl.SSLError):  # raised unless the other side has sent its own
+            self._tls.unwrap()
+        if self._outgoing.pending:
+            self._raw.write(self._outgoing.read())
 
     def abort(self) -> None:
         """Close immediately, without close_notify. Buffered bytes are lost."""
@@ -232,8 +242,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         return self._protocol
 
     def can_write_eof(self) -> bool:
-        """Return False, because half-closing the write side is not supported."""
-        return False
+        """Return True, because `write_eof` is supported."""
+        return True
 
     def is_reading(self) -> bool:
         """True unless the application has paused reading or the connection is closing."""

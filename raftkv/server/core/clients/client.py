@@ -252,6 +252,10 @@ class Client:
         if self._lookup.take_lock_change():
             self.request_queue.change_parser(is_locked=self._lookup.is_locked)
 
+    def set_writer(self, write: Callable[[bytes | None], None]) -> None:
+        """Replace the function that sends the replies."""
+        self._write = write
+
     def set_ignores_pause(self, ignores_pause: bool) -> None:
         """Exempt the client from CLIENT PAUSE, or end the exemption.
 

@@ -17,6 +17,7 @@ from raftkv.engine.transport.certificates import common_name
 from raftkv.engine.transport.sockets import (
     ANONYMOUS_UNREAD_BYTES_MAX,
     acknowledged_bytes,
+    cork,
     end_address,
     limit_reads,
     probe_when_idle,
@@ -348,6 +349,30 @@ class Connection(asyncio.Protocol):
         may_close = self.is_drained if session.is_http else not client.is_writing
         if may_close:
             self.hang_up()
+
+    def drain_after_reply(self) -> None:
+        """Keep serving until the client has no request left, and send the end of the stream with that reply.
+
+        A connection pool then sees that the connection is closed before it sends another request, and opens a
+        new one. At any other moment, a request could be in transit, and would fail.
+        """
+        self.client.set_writer(self._write_last)
+
+    def _write_last(self, data: bytes | None) -> None:
+        session = self.session
+        transport = self._transport
+        is_in_transaction = session.queued is not None or session.watch is not None
+        has_more = is_in_transaction or not (self.client.is_idle and self.request_queue.parser.is_between)
+        if has_more or transport is None or transport.is_closing():
+            self.write(data)
+            return
+        self.client.set_writer(self.write)
+        cork(transport)
+        self.write(data)
+        self.drain()
+        self._write_coalesced()
+        if transport.can_write_eof() and not transport.is_closing():
+            transport.write_eof()
 
     def drain(self) -> None:
         """Stop accepting requests and discard further input, but stay open to answer in-flight requests."""

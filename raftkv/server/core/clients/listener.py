@@ -30,6 +30,8 @@ _CLOSE_TIMEOUT_NS: Final = 5_000_000_000
 _GRACE_NS: Final = 1_000_000_000
 #: How long a stopping node keeps serving after the last job that it handed out.
 _CONSUMERS_SECONDS: Final = 1.0
+#: How long a stopping node waits for the next request of a client that was active within `_GRACE_NS`.
+_NEXT_REQUEST_NS: Final = 250_000_000
 #: A client is considered to have stopped sending after this long without input.
 _QUIET_SECONDS: Final = 0.05
 #: Interval between checks for idle clients and slow readers.
@@ -150,8 +152,12 @@ class Clients:
         """
         while self._listeners:
             await self._listeners.pop().close()
+        await self._drain_active()
         for connection in list(self._connections.values()):
             connection.drain()
+            is_quiet = self.context.tick_ns - connection.active_ns > _QUIET_SECONDS * 1e9
+            if is_quiet and connection.is_drained:
+                connection.close()  # at once, so that its client does not send a request in vain
         began_ns = busy_ns = now_ns = self.context.clock.now_ns()
         busy_end_ns = began_ns + self.context.config.busy_ms_max * 1_000_000
         while self._connections and now_ns < min(busy_ns, busy_end_ns) + _CLOSE_TIMEOUT_NS:
@@ -166,6 +172,22 @@ class Clients:
                     connection.close()
                 elif is_late:
                     connection.client.stop()  # its queued writes are rejected, so they are safe to retry
+
+    async def _drain_active(self) -> None:
+        """Wait briefly for the next request of each recently active client, to close it with the reply.
+
+        A worker may take its jobs from another node, and only record them here.
+        """
+        clock = self.context.clock
+        began_ns = clock.now_ns()
+        clients = [each for each in self._connections.values() if not each.session.is_http]
+        for connection in clients:
+            connection.drain_after_reply()
+        active = [each for each in clients if each.active_ns > began_ns - _GRACE_NS]
+        while clock.now_ns() < began_ns + _NEXT_REQUEST_NS and not all(
+            each.session.is_closing for each in active
+        ):
+            await asyncio.sleep(_QUIET_SECONDS)
 
     async def close(self) -> None:
         """Stop accepting, and close all connections immediately."""
