@@ -158,7 +158,7 @@ def test_ordinary_requests_and_replies_do_not_wait_for_slow_subscribers(subscrib
     peers = [
         Peer(node, each) for each in [[[b"SET", b"a", value]], ["GET a"], [*TRANSACTION[:9], "EXEC"]] * 6
     ]
-    for _ in range(100):
+    for _ in range(250):
         for peer in peers:
             peer.step(4 * KB)
         node.cluster.run(10)

@@ -391,15 +391,14 @@ def test_an_overwritten_write_is_forwarded_to_the_new_leader() -> None:
 def test_unproposed_writes_are_rejected_when_leadership_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """leader_wait_ms, if it is shorter than request_timeout_ms."""
     monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
-    cluster = three_nodes(leader_wait_ms=1000)
+    cluster = three_nodes(request_timeout_ms=1000)
     cluster.cut |= {(1, 2), (1, 3), (2, 1), (3, 1)}
     proposed, gathered = talk(cluster[1], "SET a 1"), talk(cluster[1], "SET b 1", "GET b")
     assert cluster[1].group.is_leader
     cluster.run_until(lambda: not cluster[1].group.is_leader)
     cluster.run(1100)
-    assert proposed.take() == b""
+    assert proposed.take().startswith(b"-UNKNOWN ")
     assert gathered.take() == CLUSTER_DOWN * 2
 
 

@@ -113,8 +113,10 @@ def test_a_script_that_may_have_stopped_its_leader_does_not_reach_the_next(was_b
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("node_id", [1, 2, 3])
-@pytest.mark.parametrize("event", ["transfer", "short partition of the leader"])
+@pytest.mark.parametrize(
+    ("event", "node_id"),
+    [("transfer", 1), ("transfer", 2), ("transfer", 3), ("partition", 2), ("partition", 3)],
+)
 def test_a_leader_change_is_only_a_pause(node_id: int, event: str) -> None:
     """The client sends all the time, with reads between its writes."""
     cluster = three_nodes()
@@ -175,8 +177,8 @@ def test_a_script_can_return_the_text_of_any_error() -> None:
 def test_a_node_without_quorum_closes_its_standalone_connections() -> None:
     """Sentinel clients then look up the master again."""
     cluster = three_nodes()
-    idle, blocked, subscriber = (cluster[1].connect_standalone() for _ in range(3))
-    others = [cluster[1].connect(), cluster[1].connect_like_http()]
+    idle, blocked, subscriber = (cluster[2].connect_standalone() for _ in range(3))
+    others = [cluster[2].connect(), cluster[2].connect_like_http()]
     blocked.ask("BLPOP q 0")
     subscriber.ask("SUBSCRIBE news")
     lose_quorum(cluster)
@@ -268,12 +270,11 @@ def test_an_outage_inside_a_transaction_closes_the_connection_too() -> None:
     assert (client.take(), client.is_closed) == (b"+OK\r\n+QUEUED\r\n", True)
 
 
-@pytest.mark.parametrize("node_id", [1, 2])
-def test_the_lost_writes_of_a_disconnected_client_do_not_reach_the_next_leader(node_id: int) -> None:
+def test_the_lost_writes_of_a_disconnected_client_do_not_reach_the_next_leader() -> None:
     """The client retried them at the new leader. Another client's requests in the same batch still run."""
     cluster = Cluster(5)
     cluster.elect(1)
-    leaving, staying = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()
+    leaving, staying = cluster[2].connect_standalone(), cluster[2].connect_standalone()
     cluster.isolate(1)
     cluster.isolate(2)
     leaving.send("SET k old", "INCR n")

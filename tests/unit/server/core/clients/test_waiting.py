@@ -116,7 +116,7 @@ def test_a_half_closed_client_is_closed_without_a_reply() -> None:
 def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> None:
     """Their indexes are beyond the new log, so it blocked until other clients had written enough."""
     cluster = three_nodes(batch_wait_ms=0.0, request_timeout_ms=300)
-    client = cluster[1].connect_like_http()
+    client = cluster[1].connect()
     cluster.isolate(1)
     for _ in range(5):
         client.send("SET a lost")
@@ -125,6 +125,7 @@ def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> Non
     cluster.heal()
     cluster.run(500)
     assert [str(reply)[:7] for reply in client.replies()] == ["UNKNOWN"] * 5
+    cluster.elect(1)
     client.send("SET a 1", "WAITAOF 1 1 0")
     cluster.run(100)
     assert client.replies() == [b"OK", [1, 1]]
