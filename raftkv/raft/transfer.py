@@ -21,7 +21,7 @@ from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferReq
 
 #: An election that starts within this many election timeouts of a TimeoutNow completes the transfer. A slow
 #: target can take longer than the one timeout for which the leader rejects proposals.
-_HANDOVER_TIMEOUTS: Final = 4
+_GRACE_TIMEOUTS: Final = 4
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
@@ -64,7 +64,7 @@ def maybe_send_timeout_now(state: RaftState) -> None:
     if target.match_index < state.log.last_index or target.refuses_transfer:
         return
     leader.has_sent_timeout_now = True
-    leader.handover_end_ns = state.now_ns + _HANDOVER_TIMEOUTS * state.election_timeout_ns
+    leader.transfer_grace_end_ns = state.now_ns + _GRACE_TIMEOUTS * state.election_timeout_ns
     state.outbox.messages.append(TimeoutNow(state.current_term, state.node_id, transfer.to))
 
 

@@ -293,6 +293,7 @@ class Writes:
 
     def on_new_leader(self) -> None:
         """Handle a leader change, including the loss of the leader."""
+        # A busy leader may have recovered and transferred leadership since the last tick.
         if self._core.leader_id == NOBODY:
             self._forwarder.check_for_hang()
 

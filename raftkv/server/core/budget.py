@@ -7,7 +7,7 @@ has four parts:
     1/3   shared by all requests and replies
     1/3   reserved for the oldest request so that it can finish when partial requests fill the shared part
     1/6   reserved for small requests so that they never queue behind large ones
-    1/6   headroom for allocations that cannot wait: replies to executed writes, and published messages
+    1/6   headroom for allocations that cannot wait: replies to executed writes, messages, and loans
 
 No single request or reply may exceed a third of the budget, so the oldest one always fits. Per-connection
 overhead is deducted from the first two parts, down to half their size. Unauthenticated clients never wait,
@@ -42,7 +42,7 @@ from raftkv.server.core.config.runtime import ServerSettings
 UNCOUNTED_BYTES_MAX: Final = 4 << 10
 #: The largest request or reply that counts as small.
 SMALL_BYTES_MAX: Final = 64 << 10
-#: The most memory that a request or reply of ordinary size uses. A megabyte sent over HTTP needs three.
+#: The most memory that a request or reply of ordinary size uses. HTTP charges three times the size.
 _ORDINARY_BYTES_MAX: Final = 4 << 20
 
 #: A client is stalled if it transfers less than `_PROGRESS_BYTES_MIN` within this time.
@@ -91,7 +91,7 @@ class Holder(Protocol):
     def measure(self) -> Usage:
         """Return the client's current memory usage and the number of bytes that it has transferred."""
 
-    def is_lagging(self) -> bool:
+    def has_unsent_output(self) -> bool:
         """True if the client's socket has unsent output, even if only in the kernel."""
 
     def release_memory(self, *, must_close: bool) -> None:
@@ -266,7 +266,8 @@ class MemoryBudget:
             return True
         if not self._may_lend(account, size_bytes, is_reply=is_reply):
             return False
-        # The loan covers what the client already holds, because that leaves the reserve for small requests.
+        # The loan includes the memory that the client already holds. Otherwise, one client after another
+        # could take memory from the small pool, and keep it while a loan moves it to the large pool.
         self._set_loan(account, account.size_bytes + size_bytes)
         return True
 
@@ -281,13 +282,15 @@ class MemoryBudget:
         if many partial requests hold loans. Replies stop borrowing before requests do, because they can
         become unsent output themselves. For the same reason, a client that is slow to read gets no loan.
         """
-        unit_bytes = self._sixth_bytes // 3
-        total_bytes = account.size_bytes + size_bytes
-        if total_bytes > min(unit_bytes, _ORDINARY_BYTES_MAX) or self._output_bytes < self._share_bytes // 2:
+        # The headroom has three equal parts: for any loan, for requests only, and for the latest borrower.
+        part_bytes = self._sixth_bytes // 3
+        is_ordinary = account.size_bytes + size_bytes <= min(part_bytes, _ORDINARY_BYTES_MAX)
+        is_output_in_the_way = self._output_bytes >= self._share_bytes // 2
+        if not (is_ordinary and is_output_in_the_way):
             return False
         others_bytes = self._lent_bytes - account.lent_bytes
-        has_space = others_bytes <= (unit_bytes if is_reply else 2 * unit_bytes)
-        return has_space and not self._holders[account.client_id].is_lagging()
+        has_space = others_bytes <= (part_bytes if is_reply else 2 * part_bytes)
+        return has_space and not self._holders[account.client_id].has_unsent_output()
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None) -> bool:
         """True if the client `account` can be granted `size_bytes` of additional memory now.

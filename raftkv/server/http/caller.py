@@ -167,7 +167,7 @@ class Caller(asyncio.Transport):
             usage.transferred_bytes += self.http.progress_bytes
         return usage
 
-    def is_lagging(self) -> bool:
+    def has_unsent_output(self) -> bool:
         """Return False, because a response is only written after its commands have run."""
         return False
 

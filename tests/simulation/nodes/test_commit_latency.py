@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
-from tests.support.wire import AsyncWire
+from tests.support.wire import AsyncWire, NoAnswer
 
 pytestmark = pytest.mark.slow
 
@@ -52,10 +52,12 @@ async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(wor
     new = await world.leader(others)
     assert await new.call("RPUSH", "jobs", "b") == 1
     world.heal()
-    assert await reply_of(producer) == (2 if fate == "lost" else 1)
-    delivered = [(await reply_of(worker))[1] for worker in (first, second)]
-    assert delivered == ([b"b", b"a"] if fate == "lost" else [b"a", b"b"])
-    assert await new.call("LLEN", "jobs") == 0
+    if fate == "committed":
+        assert (await reply_of(producer), await reply_of(first)) == (1, [b"jobs", b"a"])
+    for client in (producer, first, second):
+        with pytest.raises(NoAnswer, match="closed"):
+            await reply_of(client)
+    assert await old.call("LRANGE", "jobs", 0, -1) == [b"b"]
 
 
 @scenario
@@ -80,7 +82,8 @@ async def test_a_deposed_leader_answers_no_failed_set_nx_from_stale_data(world: 
     old, *others = await world.bootstrap()
     await old.call("SET", "lock", "first")
     last_index = old.engine.group.core.last_index
-    client = await send(old, "SET", "lock", "second", "NX")
+    client = await old.connect(CLUSTER_PORT)
+    client.send([("SET", "lock", "second", "NX")])
     assert await reply_of(client) is None
     assert old.engine.group.core.last_index == last_index
 

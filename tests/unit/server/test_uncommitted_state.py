@@ -183,7 +183,10 @@ def test_lost_writes_leave_no_trace() -> None:
 def test_another_leaders_entry_answers_no_lost_write() -> None:
     cluster = three_nodes()
     cluster.isolate(1)
-    clients = [propose(cluster[1], f"INCRBY n {number}") for number in (1, 10)]
+    clients = [cluster[1].connect(), cluster[1].connect()]
+    for client, number in zip(clients, (1, 10), strict=True):
+        client.ask(f"INCRBY n {number}")
+        cluster.run(5)
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     assert (cluster.leader or cluster[1]).ask("INCRBY n 100") == [100]
     cluster.heal()
@@ -203,7 +206,7 @@ def test_a_write_without_changes_sees_all_finished_writes() -> None:
     cluster.run_until(lambda: cluster.leader not in (None, old))
     assert (cluster.leader or old).ask("DEL k") == [1]
     old.is_stopped = False
-    client = old.connect_like_http()
+    client = old.connect()
     client.ask("SETNX k 2")
     cluster.heal()
     cluster.run(500)

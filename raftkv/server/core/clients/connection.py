@@ -337,6 +337,7 @@ class Connection(asyncio.Protocol):
         session = self.session
         client = self.client
         self.state.is_retired = True
+        # In RESP3, a subscriber may also send other commands.
         only_subscribes = session.is_only_subscriber or (
             session.is_subscribed and not session.last_write_index
         )
@@ -622,7 +623,7 @@ class Connection(asyncio.Protocol):
             session.is_evictable,
         )
 
-    def is_lagging(self) -> bool:
+    def has_unsent_output(self) -> bool:
         """True if the socket has unsent output, even if only in the kernel."""
         return self._transport is not None and unsent_bytes_of(self._transport) > 0
 

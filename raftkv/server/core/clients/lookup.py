@@ -100,7 +100,7 @@ class Lookup:
             self.resolve = self._resolve_subscribed
             self.known = _no_fast_lookup
         elif has_no_data:
-            self.resolve = self._resolve_loading
+            self.resolve = self._resolve_without_data
             self.known = _no_fast_lookup
         elif session.queued is not None:
             self.resolve = resolve
@@ -145,11 +145,11 @@ class Lookup:
             _check_while_subscribed(spec)
         return spec
 
-    def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
+    def _resolve_without_data(self, args: list[bytes]) -> CommandSpec:
         """Return the spec of a request on a connection that cannot run data commands."""
-        return self._unless_loading(self._resolve_allowed(args))
+        return self._unless_refused(self._resolve_allowed(args))
 
-    def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
+    def _unless_refused(self, spec: CommandSpec) -> CommandSpec:
         """Return `spec`. While the node is unavailable, raise -LOADING for PING and data commands instead.
 
         Other commands are allowed, because operators need them during an outage. On a retired connection,
@@ -193,7 +193,7 @@ class Lookup:
             check_permissions(self._session, spec, args)
         elif "no_auth" not in spec.flags:
             raise CommandError(errors.NOT_AUTHENTICATED)
-        return self._unless_loading(spec)
+        return self._unless_refused(spec)
 
 
 def _refuse_at_wrong_shard(_args: list[bytes]) -> CommandSpec:

@@ -189,7 +189,7 @@ class Task:
         self.requests = [(spec, args)]
 
     def stop_writing(self) -> None:
-        """Reject every write that the task submits from now on."""
+        """Reject every write that the task submits from now on. Closing the session does not."""
         self._may_write = False
 
     def end(self) -> None:
@@ -266,11 +266,12 @@ class Task:
         while self._timer.must_wait_for_queue():
             self._timer.start()
             await self.wait_for_tick()
-            await self.wait_for_leader()
+            await self.wait_for_leader()  # the queue may have emptied for a leadership transfer
             if self.is_popping and self.session.connection.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
         self._check_permissions()
-        if not (self._may_write and context.takes_writes(forwards=True)):
+        is_late_pop = self.is_popping and context.blocked_keys.is_closed
+        if is_late_pop or not (self._may_write and context.takes_writes(forwards=True)):
             return context.refusal()
         try:
             batch = context.group.writes.submit(self, 0, self.session.context, [command], size_bytes)

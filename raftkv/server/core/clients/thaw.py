@@ -4,9 +4,9 @@ A node freezes if it is stopped, swapped out, or blocked by a disk. Its clients 
 connections, and retry on other nodes. Running their first attempts afterward would overwrite newer writes.
 
 A close only becomes visible behind the client's last request, which may be large or still in a proxy. The
-node therefore *thaws* for about 0.1 s: it accepts connections and reads input, but starts no requests and
-passes on no writes. A connection that ends during the thaw loses its unexecuted requests. To clients, the
-thaw is part of the freeze. At any other time, requests still run after their client has disconnected.
+node therefore *thaws* for about 0.1 s: it accepts connections and reads input, but proposes and forwards no
+writes, and most other requests wait too. A connection that ends during the thaw loses its unexecuted
+requests. To clients, the thaw is part of the freeze. At any other time, requests survive a disconnect.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ class Thaw:
         """Begin or end a thaw. `input_count` is a counter that grows whenever clients connect or send."""
         if self.check():
             self._ticks_count += 1
-            if self._ticks_count >= (_TICKS_MIN if input_count == self._input_count else _TICKS_MAX):
+            is_quiet = input_count == self._input_count
+            if self._ticks_count >= (_TICKS_MIN if is_quiet else _TICKS_MAX):
                 self._set_active(False)
         self._input_count = input_count
         self._tick_ns = self._clock.now_ns()

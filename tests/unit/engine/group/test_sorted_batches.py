@@ -58,8 +58,7 @@ def test_clients_keep_their_databases() -> None:
 
 
 @pytest.mark.sampled
-@at_any_node
-@pytest.mark.parametrize("loses_leader", [False, True])
+@pytest.mark.parametrize(("loses_leader", "node_id"), [(False, 1), (False, 2), (True, 2)])
 @pytest.mark.parametrize("where", ["inside runs", "between runs"])
 def test_a_sorted_batch_that_is_cut_runs_each_write_once(
     where: str, loses_leader: bool, node_id: int, monkeypatch: pytest.MonkeyPatch

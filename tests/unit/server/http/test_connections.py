@@ -30,7 +30,10 @@ LINE = b"X: " + b"x" * 7000 + b"\r\n"
 @asynccontextmanager
 async def serving() -> AsyncIterator[int]:
     node: Any = SimpleNamespace(
-        environment=Environment(), config=ServerConfig(http_port=free_ports(1)[0]), server=None
+        environment=Environment(),
+        config=ServerConfig(http_port=free_ports(1)[0]),
+        server=None,
+        add_deposed_listener=[].append,
     )
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port

@@ -58,7 +58,10 @@ def test_a_command_that_was_still_reading_does_not_write_afterward() -> None:
     cluster.isolate(1)
     cluster.run_until(lambda: not cluster[1].core.lease_is_valid(cluster[1].clock.ns))
     client.send("EXEC")
-    depose(cluster)
+    with pytest.MonkeyPatch.context() as patch:  # lose the ReadIndex requests for a while
+        patch.setattr(cluster[1].group.reads, "request_read_index", lambda _now_ns: None)
+        depose(cluster)
+    cluster.run(300)
     assert cluster.leader.ask("GET k") == [b"new"]
 
 

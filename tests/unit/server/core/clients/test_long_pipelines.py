@@ -37,11 +37,10 @@ def test_a_pipeline_survives_several_transfers(node_id: int) -> None:
 
 
 def test_waiting_for_the_write_queue_does_not_count_as_waiting_for_a_leader() -> None:
-    cluster = slow_everywhere()
+    cluster = slow_everywhere(uncommitted_bytes_max=30_000)
     writes = cluster[1].group.writes
     client = cluster[1].connect_standalone()
-    client.send(*[SLOW] * 100)
-    writes.pipelines_bytes_max = 0
+    client.send(*[SLOW] * 64)
     client.send(SLOW)
     step_until(cluster, lambda: not writes.queue.has_any)
     cluster.settle()  # without a tick, so that the last request resumes during the election
@@ -50,8 +49,8 @@ def test_waiting_for_the_write_queue_does_not_count_as_waiting_for_a_leader() ->
         cluster.iterate()
         cluster.sync()
         cluster.deliver()
-    step_until_answered(client, 101)
-    assert client.replies() == list(range(1, 102))
+    step_until_answered(client, 65)
+    assert client.replies() == list(range(1, 66))
 
 
 @pytest.mark.parametrize("successor_id", [2, 3])

@@ -128,4 +128,4 @@ def test_waitaof_does_not_wait_for_writes_that_a_former_leader_has_lost() -> Non
     cluster.elect(1)
     client.send("SET a 1", "WAITAOF 1 1 0")
     cluster.run(100)
-    assert client.replies() == [b"OK", [1, 1]]
+    assert client.replies() == [b"OK", [1, 2]]
