@@ -200,6 +200,11 @@ class MemoryBudget:
     def needs_ticks(self) -> bool:
         return any(account.wait for account in self._accounts.values())
 
+    def withholds_input(self, client_id: int) -> bool:
+        """True if the client's socket is not being read, for lack of memory."""
+        account = self._accounts.get(client_id)
+        return account is not None and account.input_wait is not None
+
     def add_tight_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the memory for client requests and replies starts to run low."""
         self._tight_listeners.append(listener)
@@ -282,15 +287,17 @@ class MemoryBudget:
         if many partial requests hold loans. Replies stop borrowing before requests do, because they can
         become unsent output themselves. For the same reason, a client that is slow to read gets no loan.
         """
-        # The headroom has three equal parts: for any loan, for requests only, and for the latest borrower.
+        # The headroom has three equal parts. The last one is kept for the latest borrower.
         part_bytes = self._sixth_bytes // 3
         is_ordinary = account.size_bytes + size_bytes <= min(part_bytes, _ORDINARY_BYTES_MAX)
         is_output_in_the_way = self._output_bytes >= self._share_bytes // 2
         if not (is_ordinary and is_output_in_the_way):
             return False
         others_bytes = self._lent_bytes - account.lent_bytes
-        has_space = others_bytes <= (part_bytes if is_reply else 2 * part_bytes)
-        return has_space and not self._holders[account.client_id].has_unsent_output()
+        margin_bytes = 3 * size_bytes if is_reply else 0  # large replies leave room for smaller ones
+        if others_bytes + margin_bytes > 2 * part_bytes:
+            return False
+        return not self._holders[account.client_id].has_unsent_output()
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None) -> bool:
         """True if the client `account` can be granted `size_bytes` of additional memory now.

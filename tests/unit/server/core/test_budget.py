@@ -176,6 +176,7 @@ def test_unread_ordinary_replies_are_bounded_and_do_not_delay_an_ordinary_reques
     assert sum(reader.client.held_bytes for reader in readers) <= BUDGET_BYTES * 5 // 6
     serve(node, [writer := Peer(node, [[b"SET", b"b", bytes(100 * KB)]])])
     assert writer.client.replies() == [b"OK"]
+    assert node.connect_standalone().ask("GETRANGE a 1 70000") == [bytes(70_000)], "a smaller reply passes"
     assert not any(reader.client.is_closed for reader in readers)
 
 
