@@ -62,6 +62,8 @@ _NS_PER_S: Final = 1_000_000_000
 _MEMORY_NEEDED: Final = "reclaiming its buffer memory for other clients"
 #: How long a client's remaining requests keep running after it disconnects.
 _ABANDONED_NS: Final = 3 * _NS_PER_S
+#: A client that closes sooner after its last request did not intend to wait for the reply.
+_CLIENT_TIMEOUT_NS_MIN: Final = 400_000_000
 
 
 class Connection(asyncio.Protocol):
@@ -179,7 +181,7 @@ class Connection(asyncio.Protocol):
         self._transport = None
         is_reset = isinstance(exc, OSError) and not self.state.is_lost
         is_blocked = self.client_id in self._context.blocked_keys.slots  # its pop may be queued already
-        if transport is None or not is_reset or self._context.thaw.check() or is_blocked:
+        if transport is None or not is_reset or self._maybe_drop_abandoned() or is_blocked:
             self._end()
             return
         self.drop_ns = self._context.clock.now_ns() + _ABANDONED_NS
@@ -274,12 +276,24 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Handle EOF from the client. Return True to keep the connection open for outstanding replies."""
-        if self._context.thaw.check():
-            self.kill()
+        if self._maybe_drop_abandoned():
             return False
         self._end_input()
         self._write_coalesced()
         return not self.client.is_idle
+
+    def _maybe_drop_abandoned(self) -> bool:
+        """At a disconnect, kill the connection if its client seems to have timed out. Return True if so.
+
+        That is the case after a freeze, and if the client first waited while this node had no leader. It may
+        have retried elsewhere, so its requests must not run when the node recovers.
+        """
+        context = self._context
+        has_waited = context.tick_ns - self.active_ns > _CLIENT_TIMEOUT_NS_MIN and not self.client.is_idle
+        is_abandoned = context.thaw.check() or (has_waited and not context.takes_writes(forwards=True))
+        if is_abandoned:
+            self.kill()
+        return is_abandoned
 
     def _end_input(self) -> None:
         """Mark the end of the client's input, and unblock the client if it is in a command such as WAIT."""
@@ -426,7 +440,7 @@ class Connection(asyncio.Protocol):
         if (taken_bytes := self._count_taken(transport)) != self._taken_bytes:
             self._taken_bytes = taken_bytes
             self._taken_ns = now_ns
-        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._context.stall_end_ns)) / _NS_PER_S
+        silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._context.thaw.stall_end_ns)) / _NS_PER_S
         is_waiting = self._awaits_memory or not (transport.get_write_buffer_size() or self.client.is_idle)
         if timeout_s < silent_s and not is_waiting:  # redis clientsCronHandleTimeout
             log.debug("closing client %s: idle timeout", self.state.address)

@@ -109,7 +109,6 @@ class ServerContext:
         "parser_limits",
         "pause",
         "pubsub",
-        "stall_end_ns",
         "table",
         "thaw",
         "tick_ns",
@@ -168,9 +167,6 @@ class ServerContext:
         self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: When the last stall (a gap of over a second between ticks) ended. Idle times are measured from no
-        #: earlier than this, because the node could not read during the stall.
-        self.stall_end_ns = 0
         #: True once this node has been unable to serve requests for `leader_wait_ms`, until it recovers.
         self.is_unavailable = False
         #: When this node was last able to serve requests, on the group's `DeadlineClock`.
@@ -409,8 +405,6 @@ class ServerContext:
         """Resume the clients whose wait is over, then those that were paused to let other work run."""
         # A resumed client can disconnect others, so the loops check that each client is still there.
         now_ns = self.clock.now_ns()
-        if now_ns - self.tick_ns > 1_000_000_000:
-            self.stall_end_ns = now_ns
         self.tick_ns = now_ns
         self.pause.on_tick(now_ns)
         self.blocking.on_tick(now_ns)

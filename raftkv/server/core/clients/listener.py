@@ -364,10 +364,13 @@ class Clients:
 
     def _on_thaw(self) -> None:
         """Handle the start or the end of the recovery from a freeze."""
-        for connection in self._connections.values():
+        context = self.context
+        for connection in list(self._connections.values()):
+            if not context.thaw.is_active and context.budget.withholds_input(connection.client_id):
+                connection.retire()  # its unread input may end with a close
             connection.client.wait_for_thaw()
             connection.throttle()
-        self.context.group.wake()
+        context.group.wake()
 
     def _on_deposed(self) -> None:
         """Disconnect the standalone clients of a deposed leader, as Redis Sentinel does for an old master.
@@ -383,6 +386,7 @@ class Clients:
         for connection in list(self._connections.values()):
             if connection.session.is_standalone:
                 connection.retire()
+        self.context.thaw.on_deposed()  # for the connections that the node has yet to accept
 
     def _on_availability(self) -> None:
         """Handle a change in node availability by mimicking a Redis server that restarts and loads its data.

@@ -159,7 +159,7 @@ class Lookup:
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)
-        if self._session.connection.is_retired and spec.route is not LOCAL:
+        if self._session.connection.is_retired and (spec.route is not LOCAL or spec.is_compound):
             raise CommandError(errors.LEADER_CHANGED)
         return spec
 

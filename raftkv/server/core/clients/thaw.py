@@ -39,7 +39,11 @@ class Thaw:
         self._cpu_ns = clock.cpu_ns()
         self.is_active = False
         self._ticks_count = 0
+        self._ticks_min = 0
         self._input_count = 0
+        #: When the last long gap between ticks ended, whether it was a freeze or a long command. Idle times
+        #: are measured from no earlier than this, because the node could not read meanwhile.
+        self.stall_end_ns = -_FREEZE_NS_MIN
 
     def add_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever `is_active` changes."""
@@ -52,29 +56,38 @@ class Thaw:
         """
         gap_ns = self._clock.now_ns() - self._tick_ns
         if gap_ns >= _FREEZE_NS_MIN and self._clock.cpu_ns() - self._cpu_ns < _WORK_NS_MIN + gap_ns // 100:
-            self._begin(gap_ns)
+            self._begin()
         return self.is_active
 
-    def _begin(self, gap_ns: int) -> None:
-        if self.is_active:  # starting over would let repeated freezes hold requests forever
-            return
-        log.warning(
-            "the process was frozen for %.1f s; dropping the requests of clients that disconnected meanwhile",
-            gap_ns / 1e9,
-            extra={"event": "frozen"},
-        )
-        self._ticks_count = 0
-        self._set_active(True)
+    def on_deposed(self) -> None:
+        """Begin a thaw if the node has just stalled, however much CPU time it used.
+
+        A long command causes no election, so the process must have frozen in the middle of it.
+        """
+        now_ns = self._clock.now_ns()
+        if now_ns - self._tick_ns >= _FREEZE_NS_MIN or now_ns < self.stall_end_ns + _FREEZE_NS_MIN:
+            self._begin()
+
+    def _begin(self) -> None:
+        if not self.is_active:  # repeated freezes must not hold requests beyond `_TICKS_MAX`
+            text = "the process was frozen; dropping the requests of clients that disconnected meanwhile"
+            log.warning(text, extra={"event": "frozen"})
+            self._ticks_count = 0
+            self._set_active(True)
+        self._ticks_min = self._ticks_count + _TICKS_MIN
 
     def on_tick(self, input_count: int) -> None:
         """Begin or end a thaw. `input_count` is a counter that grows whenever clients connect or send."""
         if self.check():
             self._ticks_count += 1
             is_quiet = input_count == self._input_count
-            if self._ticks_count >= (_TICKS_MIN if is_quiet else _TICKS_MAX):
+            if self._ticks_count >= _TICKS_MAX or (is_quiet and self._ticks_count >= self._ticks_min):
                 self._set_active(False)
         self._input_count = input_count
-        self._tick_ns = self._clock.now_ns()
+        now_ns = self._clock.now_ns()
+        if now_ns - self._tick_ns >= _FREEZE_NS_MIN:
+            self.stall_end_ns = now_ns
+        self._tick_ns = now_ns
         self._cpu_ns = self._clock.cpu_ns()
 
     def _set_active(self, is_active: bool) -> None:

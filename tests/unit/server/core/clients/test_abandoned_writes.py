@@ -112,6 +112,15 @@ def test_a_deposed_leader_answers_its_proposals_that_commit(requests: list[str],
     assert cluster.leader.ask("GET k") == [b"new"]
 
 
+def test_a_subscriber_cannot_finish_its_transaction() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.ask("HELLO 3", "SUBSCRIBE news", "MULTI", "SET k old")
+    depose(cluster)
+    client.ask("EXEC")
+    assert cluster.leader.ask("GET k") == [b"new"]
+
+
 def test_a_failed_transfer_does_not_excuse_a_later_election() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_standalone()
@@ -230,3 +239,51 @@ def test_repeated_freezes_of_all_nodes_and_constant_input_only_delay_requests() 
             client.send(f"INCR n{node.node_id}")
         cluster.run(10)
     assert [client.replies() for client in clients] == [list(range(1, 111))] * 3
+
+
+def test_a_second_freeze_extends_the_thaw() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    freeze(node)
+    node.cluster.run(80)
+    freeze(node)
+    node.tick()
+    send_and_close(client)
+    assert node.ask("GET n") == [None]
+
+
+def test_a_client_that_cannot_be_read_for_lack_of_memory_is_disconnected() -> None:
+    node = single_node(in_flight_bytes_max=3 << 20)
+    clients = [node.connect_standalone() for _ in range(3)]
+    freeze(node)
+    node.tick()
+    for client in clients:
+        client.send([b"SET", b"k", bytes(900_000)])
+    is_unread = [not client.socket.is_reading() for client in clients]
+    node.cluster.run(300)
+    assert [client.is_closed for client in clients] == is_unread == [False, True, True]
+
+
+def test_a_leader_that_was_deposed_during_a_long_command_was_frozen() -> None:
+    cluster = three_nodes()
+    freeze(cluster[1], cpu_ms=500)
+    cluster.run_until(lambda: not cluster[1].group.is_leader)
+    send_and_close(cluster[1].connect_standalone())  # it was in the kernel's accept queue
+    cluster.run(300)
+    assert cluster.leader.ask("GET n") == [None]
+
+
+@pytest.mark.parametrize(
+    ("wait_ms", "value"), [(0, b"1"), (1000, None)], ids=["sent and closed", "timed out"]
+)
+def test_a_partitioned_node_drops_the_requests_of_a_client_that_gives_up(wait_ms: int, value: object) -> None:
+    cluster = three_nodes()
+    cluster.isolate(2)
+    cluster.run_until(lambda: not cluster[2].group.leader_id)
+    client = cluster[2].connect_standalone()
+    client.send("INCR n")
+    cluster.run(wait_ms)
+    client.end()
+    cluster.heal()
+    cluster.run(500)
+    assert cluster[1].ask("GET n") == [value]
