@@ -62,7 +62,7 @@ _NS_PER_S: Final = 1_000_000_000
 _MEMORY_NEEDED: Final = "reclaiming its buffer memory for other clients"
 #: How long a client's remaining requests keep running after it disconnects.
 _ABANDONED_NS: Final = 3 * _NS_PER_S
-#: A client that closes sooner after its last request did not intend to wait for the reply.
+#: A client that closes sooner after a request did not intend to wait for the reply.
 _CLIENT_TIMEOUT_NS_MIN: Final = 400_000_000
 
 
@@ -130,6 +130,8 @@ class Connection(asyncio.Protocol):
         #: the input up to there.
         self._next_check_bytes = UNCOUNTED_BYTES_MAX
         self.active_ns = context.tick_ns
+        #: Like `active_ns`, but without input that had to queue behind a waiting request.
+        self._started_ns = self.active_ns
         #: A byte count that grows while the client reads replies, and when `check` last saw it change.
         self._taken_bytes = 0
         self._taken_ns = self.active_ns
@@ -204,6 +206,8 @@ class Connection(asyncio.Protocol):
         context.group.ticker.on_input()
         size_bytes = len(data)
         self.active_ns = context.tick_ns
+        if self.client.blocked_reason is None:
+            self._started_ns = context.tick_ns
         self.input_bytes += size_bytes
         context.input_bytes += size_bytes
         self.client.receive(data)
@@ -289,7 +293,7 @@ class Connection(asyncio.Protocol):
         have retried elsewhere, so its requests must not run when the node recovers.
         """
         context = self._context
-        has_waited = context.tick_ns - self.active_ns > _CLIENT_TIMEOUT_NS_MIN and not self.client.is_idle
+        has_waited = context.tick_ns - self._started_ns > _CLIENT_TIMEOUT_NS_MIN and not self.client.is_idle
         is_abandoned = context.thaw.check() or (has_waited and not context.takes_writes(forwards=True))
         if is_abandoned:
             self.kill()

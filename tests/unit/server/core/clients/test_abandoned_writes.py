@@ -287,3 +287,18 @@ def test_a_partitioned_node_drops_the_requests_of_a_client_that_gives_up(wait_ms
     cluster.heal()
     cluster.run(500)
     assert cluster[1].ask("GET n") == [value]
+
+
+def test_a_client_that_keeps_sending_while_it_waits_also_gives_up() -> None:
+    """A multiplexed connection carries the requests of many callers."""
+    cluster = three_nodes()
+    cluster.isolate(2)
+    cluster.run_until(lambda: not cluster[2].group.leader_id)
+    client = cluster[2].connect_standalone()
+    for _ in range(10):
+        client.send("INCR n")
+        cluster.run(100)
+    client.end()
+    cluster.heal()
+    cluster.run(500)
+    assert cluster[1].ask("GET n") == [None]
