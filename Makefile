@@ -39,6 +39,8 @@ TEST_PYTHON := $(IN_BUILD) "$(abspath $(BIN))/python"
 
 # make bench BENCH_ARGS="--section applications"
 BENCH_ARGS ?=
+# make fault-table TABLE_ARGS="--setup sentinel --fault freeze"
+TABLE_ARGS ?=
 
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/python $(PIP_INSTALL) $(addprefix --constraint ,$(LOCK))
@@ -54,7 +56,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help help-all run test static check fix docs \
 	test-slow test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
 	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
-	soak soak-mixed endurance coverage bench apps-pauses fixtures lock clean install-test-tools install-apps \
+	soak soak-mixed endurance coverage bench fault-table fixtures lock clean install-test-tools install-apps \
 	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels
 
 help:
@@ -92,7 +94,7 @@ help-all:
 	@echo "  make test-kubernetes   test the Helm chart; needs KUBECONFIG and IMAGE"
 	@echo "  make coverage          report branch coverage of the in-process tests; writes htmlcov/"
 	@echo "  make bench             benchmark against Redis and etcd; see BENCH_ARGS=--help"
-	@echo "  make apps-pauses       compare Sentinel client failover times with Redis"
+	@echo "  make fault-table       compare applications on raftkv and Redis under faults; see TABLE_ARGS=--help"
 	@echo "  make docs              build the documentation site in site/"
 	@echo "  make compiled          create the compiled build in build/compiled; needs a C compiler"
 	@echo "  make wheel             build a compiled wheel in dist/"
@@ -185,13 +187,15 @@ docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
 # The later runs use the latest redis-py.
+LATEST_REDIS_PY_TESTS := tests/compat/apps/test_redis_py_json.py tests/compat/apps/failover
 test-apps: $(VENV)/.installed-dev $(APPS_INSTALLED) $(BUILT)
-	$(IN_BUILD) "$(abspath $(APPS))/bin/python" $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
+	$(IN_BUILD) "$(abspath $(APPS))/bin/python" $(PYTEST) tests/compat/apps $(addprefix --ignore ,$(LATEST_REDIS_PY_TESTS))
 	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py.py -k cache
-	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py_json.py
+	$(TEST_PYTHON) -m pytest $(LATEST_REDIS_PY_TESTS)
 
-apps-pauses: $(APPS)/.installed tests/compat/apps/node_modules/.installed
-	$(APPS)/bin/python -m tests.compat.apps.failover
+fault-table: export PATH := $(CURDIR)/.tools/bin:$(PATH)
+fault-table: $(VENV)/.installed-dev $(APPS)/.installed tests/compat/apps/node_modules/.installed
+	@$(BIN)/python -m tests.compat.apps.failover $(TABLE_ARGS)
 
 static: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .

@@ -3,8 +3,8 @@
 The programs are in `workers/`. They get these variables:
 
 * APP_URL: `redis://host:port/db`, or `redis://name/db` with the Sentinel master name.
-* APP_SENTINELS: the ports of the Sentinels, or nothing.
-* APP_JOURNAL: a file. A job stores its number and the time in the hash `done`, then appends its number here.
+* APP_SENTINELS: the `host:port` of each Sentinel, or nothing.
+* APP_JOURNAL: a file. Each run of a job appends its number here.
 
 A producer runs its action for each number on standard input, and prints "ok" or the error. The action `send`
 enqueues a job. `schedule` adds 100 delayed jobs that are due, beginning with that number.
@@ -20,9 +20,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from subprocess import PIPE
-from typing import Any, Self
+from typing import IO, Any, Self
 
 from tests.support.cluster import CHECKOUT
+from tests.support.wire import LOOPBACK
 
 SENTINEL_NAME = "mymaster"
 
@@ -48,17 +49,27 @@ LIBRARIES = tuple(_PROGRAMS)
 class Application:
     """The processes of one application, and its journal."""
 
-    def __init__(self, directory: Path, *, port: int = 0, sentinels: Sequence[int] = (), db: int = 0) -> None:
-        """The application uses either a standalone `port`, or the ports of `sentinels`."""
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        host: str = LOOPBACK,
+        port: int = 0,
+        sentinels: Sequence[tuple[str, int]] = (),
+        db: int = 0,
+        python: str = sys.executable,
+    ) -> None:
+        """The application uses either a standalone `port`, or the addresses of `sentinels`."""
         self.db = db
-        address = SENTINEL_NAME if sentinels else f"127.0.0.1:{port}"
+        self._python = python
+        address = SENTINEL_NAME if sentinels else f"{host}:{port}"
         self.url = f"redis://{address}/{db}"
-        self._journal = directory / f"journal-{db}"
-        self._journal.touch()
+        self.journal = directory / f"journal-{db}"
+        self.journal.touch()
         self.environment = {
             "APP_URL": self.url,
-            "APP_SENTINELS": " ".join(map(str, sentinels)),
-            "APP_JOURNAL": str(self._journal),
+            "APP_SENTINELS": " ".join(f"{host}:{port}" for host, port in sentinels),
+            "APP_JOURNAL": str(self.journal),
         }
         self._processes: list[subprocess.Popen[str]] = []
 
@@ -72,7 +83,7 @@ class Application:
         """Start a program that must run until the end of the test. `options` are those of `Popen`."""
         program, *arguments = command_line.split()
         process = subprocess.Popen(
-            [sys.executable if program == "python" else program, *arguments],
+            [self._python if program == "python" else program, *arguments],
             cwd=CHECKOUT,
             env=os.environ | self.environment,
             text=True,
@@ -82,13 +93,16 @@ class Application:
         self._processes.append(process)
         return process
 
-    def start_worker(self, library: str) -> None:
-        """Start a worker. It logs to standard error."""
-        self.start(_WORKERS.get(library, f"{_PROGRAMS[library]} work"), stdout=sys.stderr)
+    def start_worker(self, library: str, *, log: IO[str] | None = None) -> subprocess.Popen[str]:
+        """Start a worker. By default, it logs to standard error."""
+        command_line = _WORKERS.get(library, f"{_PROGRAMS[library]} work")
+        return self.start(command_line, stdout=log or sys.stderr, stderr=log)
 
-    def start_producer(self, library: str, action: str = "send") -> subprocess.Popen[str]:
+    def start_producer(
+        self, library: str, action: str = "send", *, log: IO[str] | None = None
+    ) -> subprocess.Popen[str]:
         """Start a producer, for `ask`."""
-        return self.start(f"{_PROGRAMS[library]} {action}", stdin=PIPE, stdout=PIPE)
+        return self.start(f"{_PROGRAMS[library]} {action}", stdin=PIPE, stdout=PIPE, stderr=log)
 
     def ended(self) -> list[str]:
         """Return the command lines of the programs that exited unexpectedly."""
@@ -96,7 +110,7 @@ class Application:
 
     def jobs_done(self) -> list[int]:
         """Return the numbers in the journal."""
-        return [int(line) for line in self._journal.read_text().split()]
+        return [int(line) for line in self.journal.read_text().split()]
 
     def close(self) -> None:
         """Kill the programs and their children."""

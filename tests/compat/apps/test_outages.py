@@ -1,4 +1,4 @@
-"""Applications recover from the loss of their node, and from a temporary loss of quorum."""
+"""Applications recover from a temporary loss of quorum."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.compat.apps.application import LIBRARIES, Application, ask
-from tests.compat.apps.failover import FAULTS, measure
 from tests.compat.apps.servers import RaftkvServers, running_raftkv
 from tests.support.effort import by_effort
-from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.waiting import wait_until
+from tests.support.wire import LOOPBACK
 
 OUTAGE_SECONDS = 30
 
@@ -24,27 +24,13 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
         yield running
 
 
-@pytest.mark.parametrize("fault", by_effort(ci=("cut",), release=FAULTS))
-@pytest.mark.needs_tool("node")
-@pytest.mark.needs_tool("sidekiq")
-def test_sentinel_clients_continue_without_their_node(
-    servers: RaftkvServers, tmp_path: Path, fault: str
-) -> None:
-    """Celery needs more than a minute if its first Sentinel is dead, also with Redis."""
-    outcomes = measure(servers, tmp_path, fault, seconds_max=3 * SECONDS_MAX)
-    print(*(f"{name}: {outcome}" for name, outcome in outcomes.items()), sep="\n")
-    failed = {
-        name: each for name, each in outcomes.items() if each.pause_s is None or each.lost or each.ended
-    }
-    assert failed == {}
-
-
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_temporary_loss_of_quorum(servers: RaftkvServers, tmp_path: Path) -> None:
     """Each library has a worker on a follower's standalone port. Release runs add one that uses Sentinel."""
     port = servers.cluster.followers()[0].standalone_port
-    ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": list(servers.sentinel_ports.values())}}
+    sentinels = [(LOOPBACK, each) for each in servers.sentinel_ports.values()]
+    ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": sentinels}}
     with contextlib.ExitStack() as stack:
         applications = {}
         for library in LIBRARIES:

@@ -5,7 +5,6 @@
 
 import os
 import sys
-import time
 from collections.abc import Callable
 from urllib.parse import urlparse
 
@@ -19,23 +18,18 @@ def double(number: int) -> int:
     return 2 * number
 
 
-def record_and_double(client: Redis, number: int) -> int:
-    """Record the job at the server, and then in the file."""
-    client.hset("done", number, time.time())
-    return double(number)
-
-
-def sentinel_ports() -> list[int]:
-    """Return the ports of the Sentinels, or nothing if the application does not use them."""
-    return [int(port) for port in os.environ["APP_SENTINELS"].split()]
+def sentinels() -> list[tuple[str, int]]:
+    """Return the addresses of the Sentinels, or nothing if the application does not use them."""
+    addresses = (address.split(":") for address in os.environ["APP_SENTINELS"].split())
+    return [(host, int(port)) for host, port in addresses]
 
 
 def connect() -> Redis:
     """Return a client with default settings."""
     url = urlparse(os.environ["APP_URL"])
     db = int(url.path.removeprefix("/"))
-    if ports := sentinel_ports():
-        return Sentinel([("127.0.0.1", port) for port in ports]).master_for(url.hostname, db=db)
+    if addresses := sentinels():
+        return Sentinel(addresses).master_for(url.hostname, db=db)
     return Redis(url.hostname, url.port, db)
 
 

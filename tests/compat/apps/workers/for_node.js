@@ -6,7 +6,8 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const [library, action] = process.argv.slice(2);
 const url = new URL(process.env.APP_URL);
 const db = Number(url.pathname.slice(1));
-const sentinels = process.env.APP_SENTINELS.split(" ").filter(Boolean).map((port) => ({ host: "127.0.0.1", port: Number(port) }));
+const addresses = process.env.APP_SENTINELS.split(" ").filter(Boolean).map((address) => address.split(":"));
+const sentinels = addresses.map(([host, port]) => ({ host, port: Number(port) }));
 const forIoredis = sentinels.length ? { sentinels, name: url.hostname, db } : { host: url.hostname, port: Number(url.port), db };
 const report = (error) => console.error(String(error));
 
@@ -20,8 +21,7 @@ async function connect() {
   return client;
 }
 
-async function record(client, number) {
-  await client[library === "node-redis" ? "hSet" : "hset"]("done", number, String(Date.now() / 1000));
+function record(number) {
   fs.appendFileSync(process.env.APP_JOURNAL, `${number}\n`);
 }
 
@@ -40,7 +40,7 @@ async function plain() {
   for (;;) {
     try {
       const number = isIoredis ? (await client.blpop("jobs", 2))?.[1] : (await client.blPop("jobs", 2))?.element;
-      if (number) await record(client, number);
+      if (number) record(number);
     } catch (error) {
       report(error);
       await sleep(100);
@@ -51,10 +51,7 @@ async function plain() {
 async function bullmq() {
   const { Queue, Worker } = require("bullmq");
   const options = { connection: forIoredis };
-  if (action === "work") {
-    const client = await connect();
-    return new Worker("jobs", (job) => record(client, job.data.number), options).on("error", report);
-  }
+  if (action === "work") return new Worker("jobs", async (job) => record(job.data.number), options).on("error", report);
   const queue = new Queue("jobs", options).on("error", report);
   const delayed = (number) => ({ name: "double", data: { number }, opts: { delay: 1 } });
   const steps = {

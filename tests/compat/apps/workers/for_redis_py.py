@@ -5,7 +5,7 @@ import time
 
 from redis import exceptions
 
-from tests.compat.apps.workers import connect, record_and_double, run_steps
+from tests.compat.apps.workers import connect, double, run_steps
 
 client = connect()
 if sys.argv[1] == "send":
@@ -14,7 +14,7 @@ else:
     while True:
         try:
             if popped := client.blpop(["jobs"], timeout=2):
-                record_and_double(client, int(popped[1]))
+                double(int(popped[1]))
         except (exceptions.ConnectionError, exceptions.TimeoutError) as error:
             print(error)
             time.sleep(0.1)

@@ -5,19 +5,13 @@ from datetime import UTC, datetime
 
 import rq
 
-from tests.compat.apps.workers import connect, record_and_double, run_steps
-
-JOB = "tests.compat.apps.workers.for_rq.job"
-
-
-def job(number: int) -> int:
-    return record_and_double(rq.get_current_job().connection, number)
+from tests.compat.apps.workers import connect, double, run_steps
 
 
 def schedule(queue: rq.Queue, first: int) -> None:
     with queue.connection.pipeline() as pipeline:
         for number in range(first, first + 100):
-            queue.enqueue_at(datetime.now(UTC), JOB, number, pipeline=pipeline)
+            queue.enqueue_at(datetime.now(UTC), double, number, pipeline=pipeline)
         pipeline.execute()
 
 
@@ -29,6 +23,6 @@ if __name__ == "__main__":
             with_scheduler=True, logging_level="WARNING"
         )
     elif sys.argv[1] == "send":
-        run_steps(lambda number: queue.enqueue(JOB, number))
+        run_steps(lambda number: queue.enqueue(double, number))
     else:
         run_steps(lambda first: schedule(queue, first))

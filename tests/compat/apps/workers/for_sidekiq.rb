@@ -2,7 +2,7 @@
 require "sidekiq"
 
 options = { url: ENV.fetch("APP_URL") }
-sentinels = ENV.fetch("APP_SENTINELS").split.map { |port| { host: "127.0.0.1", port: port.to_i } }
+sentinels = ENV.fetch("APP_SENTINELS").split.map { |address| address.split(":") }.map { |host, port| { host: host, port: port.to_i } }
 options[:sentinels] = sentinels unless sentinels.empty?
 Sidekiq.configure_server { |config| config.redis = options }
 Sidekiq.configure_client { |config| config.redis = options }
@@ -14,7 +14,6 @@ class Double
   include Sidekiq::Worker
 
   def perform(number)
-    Sidekiq.redis { |redis| redis.hset("done", number, Time.now.to_f) }
     File.write(ENV.fetch("APP_JOURNAL"), "#{number}\n", mode: "a")
   end
 end

@@ -10,7 +10,7 @@ import time
 
 from redis import exceptions
 
-from tests.compat.apps.workers import connect, record_and_double, run_steps
+from tests.compat.apps.workers import connect, double, run_steps
 
 JOB_BYTES = 742
 RESERVED_SECONDS = 90
@@ -50,7 +50,7 @@ def work_once() -> None:
     for source in ("delayed", "reserved"):
         client.eval(MOVE_DUE, 3, source, "ready", "wakeups", time.time())
     if job := client.eval(RESERVE, 3, "reserved", "ready", "wakeups", time.time() + RESERVED_SECONDS):
-        record_and_double(client, json.loads(job)["number"])
+        double(json.loads(job)["number"])
         client.zrem("reserved", job)
     else:
         time.sleep(1)
