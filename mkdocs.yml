@@ -23,6 +23,7 @@ nav:
       - use/recipes.md
       - use/differences.md
       - use/applications.md
+      - use/fault-table.md
       - use/shards.md
       - use/http-api.md
       - use/testing.md
