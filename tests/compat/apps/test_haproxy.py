@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.server.core.config.settings import ServerConfig
 from tests.compat.apps.application import Application, ask
-from tests.compat.apps.servers import HOSTS, RaftkvServers, running_raftkv
+from tests.compat.apps.servers import HOSTS, RaftkvServers, make_leader, running_raftkv
 from tests.support.cluster import CHECKOUT
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -100,8 +100,11 @@ def test_clients_follow_the_leader_and_leave_a_node_without_quorum(proxy: Proxy,
 
 def test_clients_stay_with_a_node_that_is_briefly_unresponsive(proxy: Proxy) -> None:
     host, wire = proxy.connect_to_leader()
-    node = proxy.servers.cluster.node(host)
+    cluster = proxy.servers.cluster
+    node = cluster.node(host)
     with wire:
+        # A frozen leader would be deposed, and then close the connection itself.
+        make_leader(cluster, next(each for each in cluster.nodes if each is not node))
         node.signal(signal.SIGSTOP)
         wire.send(("ECHO", "hello"))
         time.sleep(BUSY_SECONDS)
