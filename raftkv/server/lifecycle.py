@@ -105,7 +105,7 @@ class RunningNode:
             on_tick=lambda: self._server.on_tick(),
             on_second=self._on_second,
             tick_due_ns=lambda: self._server.tick_due_ns(),
-            on_pubsub=lambda sender, body: self._server.pubsub.on_frame(sender, body),
+            on_pubsub=lambda sender, body: self._server.on_peer_frame(sender, body),
         )
         node = Node(config, self.secrets, self.environment, application)
         async with self._stack:
@@ -139,6 +139,7 @@ class RunningNode:
         server = self._server
         for listener in self._deposed_listeners:
             node.engine.group.add_deposed_listener(listener)
+        stack.callback(server.peer_subscribers.close)
         stack.push_async_callback(server.clients.close)
         for port, bound in self._ports.items():
             await self._listen(server, port, bound)

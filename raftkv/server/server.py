@@ -116,6 +116,7 @@ class Server(CoreServer):
             shard_storage=stored_shard,
             internal_writes=shard_writes(settings),
             on_table_stored=self._on_table_stored,
+            send_to_shards=lambda messages: self.shards.publisher.publish(messages),
             make_other_shards=partial(self._make_shards, stored_shard, shard_links, resources.loop),
             statistics=observer.statistics,
             timed=observer.timed,
@@ -124,7 +125,6 @@ class Server(CoreServer):
         config = settings.config  # now includes the cluster-wide settings
         self.backups = backups
 
-        self.pubsub.add_publish_listener(self.shards.publisher.publish)
         self.shards.add_release_listener(self.clients.context.on_slots_released)
         self.shards.add_listener(lambda: self.clients.adopt_shard(self.shards.number))
         self._flushed_shared_version = stored_shard.shared_version
@@ -140,13 +140,7 @@ class Server(CoreServer):
                 group=self._group,
                 address_book=self.engine.address_book,
                 links=resources.links,
-                pubsub=PubSub(
-                    resources.links,
-                    resources.loop,
-                    self.clock,
-                    self.pubsub.push_buffers,
-                    config.subscribed_bytes_max,
-                ),
+                pubsub=PubSub(config, resources.loop, self.clock, self.pubsub.push_buffers),
             )
             for port, is_tls in (
                 (config.sentinel_port, False),

@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
+from itertools import filterfalse
 from typing import Any, Final
 
 from raftkv.engine.group.batch import Changes, Payload
 from raftkv.server.core.keyspace import layout
+from raftkv.server.core.keyspace.events import is_message
 from raftkv.server.core.keyspace.pages import LARGE, body_of, unpack
 
 #: Values are truncated to this many characters in text output.
@@ -45,7 +47,7 @@ def change_lines(payload: Payload) -> Iterator[str]:
             text = value if name in ("type", "expires", "row") else repr(value)
             words.append(f"{name} {text[:_VALUE_CHARS_MAX]}{'...' * (len(text) > _VALUE_CHARS_MAX)},")
         yield " ".join(words).rstrip(":,")
-    for event, db, key, _ in payload.changes.events:
+    for event, db, key, _ in filterfalse(is_message, payload.changes.events):
         yield f"event  {_plain(event)}: db {db}, key {_plain(key)!r}"
     for answer in payload.answers:
         if answer.origin is not None:

@@ -88,7 +88,7 @@ class Writes:
         self._queue_bytes_max = settings.config.uncommitted_bytes_max
         #: Once `WriteQueue.memory_bytes` reaches this, clients that already have pending writes must wait.
         self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
-        #: Nodes whose clients wait for commands that were just applied here.
+        #: Nodes whose clients wait for commands or events that were just applied here.
         self._origins: set[int] = set()
 
     @property
@@ -202,6 +202,9 @@ class Writes:
             results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
             for done in results:
                 done.batch.on_found(entry_id)
+        if payload.changes.events:
+            self._origins.update(self._core.peers)  # their observers should not wait for the next tick
+            self._callbacks.on_events(payload.changes.events, results)
         if results:
             self._answered_ns = now_ns
         return payload, results

@@ -227,7 +227,8 @@ def shard_refusal(
         return None
     if is_standalone:
         has_db = spec.route in (READ, WRITE) and "ignores_db" not in spec.traits
-        return ONLY_CLUSTER_PORT if has_db or keys_of(spec, args) else None
+        has_keys = keys_of(spec, args) and "publishes" not in spec.traits  # SPUBLISH has its own error
+        return ONLY_CLUSTER_PORT if has_db or has_keys else None
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal
     slots = set(map(slot_of, keys_of(spec, args)))

@@ -8,18 +8,27 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from typing import Final
+
+import msgspec
 
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.status import NodeStatus
 from raftkv.engine.storage.loader import Loader
-from raftkv.raft.types import NOBODY
+from raftkv.raft.types import NOBODY, ProtocolError
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.acl.users import Users
 from raftkv.server.core.clients.context import ServerContext, run_for_script
 from raftkv.server.core.clients.errors import UNBLOCKED
 from raftkv.server.core.clients.listener import Clients
 from raftkv.server.core.clients.other_shards import OtherShards, SingleGroup
+from raftkv.server.core.clients.peer_subscribers import (
+    Confirmations,
+    PeerSubscribers,
+    SubscribersReceipt,
+    SubscribersReport,
+)
 from raftkv.server.core.clients.pubsub import PubSub
 from raftkv.server.core.command_table import CommandSpec, CommandTable
 from raftkv.server.core.config.runtime import ServerSettings
@@ -32,10 +41,13 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, ShardStorage
 from raftkv.server.core.session.auth import default_user
 from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.subscriptions import CHANNEL, SHARD, ReportedSubscriptions
 from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
 from raftkv.server.core.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
+
+_decode_frame: Final = msgspec.msgpack.Decoder(SubscribersReport | SubscribersReceipt | UsedKeysReport).decode
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +64,8 @@ class Features:
     shard_storage: ShardStorage = UNSHARDED
     internal_writes: Iterable[CommandSpec] = ()
     on_table_stored: Callable[[], None] = lambda: None
+    #: Sharding: see `NodeHooks.send_to_shards`.
+    send_to_shards: Callable[[list[tuple[bytes, bytes]]], None] = lambda _messages: None
     #: Sharding: returns the object that redirects clients to other shards. Called once the engine exists.
     make_other_shards: Callable[[], OtherShards] = SingleGroup
     #: Monitoring: where the core records durations, and the timer for the engine's disk threads.
@@ -87,12 +101,16 @@ class CoreServer:
         self.commands = commands
         self.parts: dict[type, object] = {}
         random = Random(resources.random.getrandbits(64))
-        pubsub = self.pubsub = PubSub(links, resources.loop, clock, {}, settings.config.subscribed_bytes_max)
-        pubsub.subscriptions.listen(pubsub.peers.on_change)  # the Sentinel ports report nothing
+        pubsub = self.pubsub = PubSub(settings.config, resources.loop, clock, {})
+        self.subscriptions = pubsub.subscriptions
+        self.reported_subscriptions = ReportedSubscriptions(settings.config.subscribed_bytes_max)
         hooks = NodeHooks(
-            on_events=pubsub.publish_events,
-            on_publication=pubsub.publish,
-            count_receivers=pubsub.count_receivers,
+            has_subscribers=lambda: pubsub.subscriptions.size_bytes > 0,
+            deliver=pubsub.deliver,
+            on_snapshot=pubsub.on_snapshot,
+            on_slots_returned=pubsub.on_slots_returned,
+            send_to_shards=features.send_to_shards,
+            count_receivers=self._count_receivers,
             on_table_stored=features.on_table_stored,
             ask_node=partial(run_for_script, self),
         )
@@ -120,7 +138,10 @@ class CoreServer:
         group = self._group = self.engine.group
         assert isinstance(group.callbacks, ServerCallbacks), "unexpected type of group callbacks"
         self.callbacks = group.callbacks
-        pubsub.add_frame_handler(UsedKeysReport, self.callbacks.used_keys.on_report)
+        self.peer_subscribers = PeerSubscribers(
+            self.subscriptions, self.reported_subscriptions, group, links, resources.loop
+        )
+        self._confirmations = Confirmations(pubsub, self.peer_subscribers, group)
         # Created here, because client sessions refer to this object.
         context = ServerContext(
             config=config,
@@ -133,6 +154,7 @@ class CoreServer:
             slowlog=features.statistics.slowlog,
             address_book=self.engine.address_book,
             pubsub=self.pubsub,
+            confirmations=self._confirmations,
             other_shards=features.make_other_shards(),
             client_ports=self.engine.links.client_ports,
         )
@@ -169,7 +191,8 @@ class CoreServer:
             self._had_users = True
             self._are_users_durable = self.engine.flushes.begin()
         self._stopwatch.on_tick()
-        self.pubsub.on_tick()
+        self.peer_subscribers.on_tick()
+        self._confirmations.on_tick()
         self.callbacks.used_keys.on_tick(self.engine.links)
         self._tick_features()
         self.clients.on_tick()
@@ -179,7 +202,7 @@ class CoreServer:
 
     def tick_due_ns(self) -> int:
         """Return the monotonic time at which `on_tick` must next run."""
-        if self.pubsub.needs_ticks:
+        if self._confirmations.needs_ticks:
             return NOW_NS
         return self.clients.tick_due_ns
 
@@ -188,7 +211,7 @@ class CoreServer:
 
         Raises StorageFailure if the disk write fails.
         """
-        self.pubsub.peers.on_second()
+        self.peer_subscribers.on_second()
         # After a crash, the node uses the users and settings from its last flush until it has replayed the
         # log. Flush changes promptly so that a restart does not temporarily revive an old password.
         if self._must_flush:
@@ -263,6 +286,26 @@ class CoreServer:
 
     def status(self) -> NodeStatus:
         return self.engine.status()
+
+    def on_peer_frame(self, sender: int, body: bytes) -> None:
+        """Handle a frame from a peer's PUBSUB channel. Raises ProtocolError if it is malformed."""
+        try:
+            frame = _decode_frame(body)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ProtocolError(f"invalid pub/sub frame: {error}") from None
+        if isinstance(frame, SubscribersReport):
+            self.peer_subscribers.on_report(sender, frame)
+        elif isinstance(frame, SubscribersReceipt):
+            self.peer_subscribers.on_receipt(sender, frame)
+            self._confirmations.on_receipt(sender)
+        else:
+            self.callbacks.used_keys.on_report(sender, frame)
+
+    def _count_receivers(self, is_shard: bool, channel: bytes) -> int:
+        """Return the number of subscriptions in this Raft group that match `channel`."""
+        kind = SHARD if is_shard else CHANNEL
+        own_count = self.subscriptions.count_receivers(kind, channel)
+        return own_count + self.reported_subscriptions.count_receivers(kind, channel)
 
     # -- clients ----------------------------------------------------------------------------
 

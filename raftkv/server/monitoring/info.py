@@ -116,7 +116,7 @@ def _clients(report: InfoReport) -> Fields:
     yield "blocked_clients", report.counters.blocked_clients
     yield "clients_waiting_for_memory", report.probe.clients.context.budget.waiting_count
     yield "tracking_clients", len(report.node.tracked.trackers)
-    yield "pubsub_clients", len(report.node.pubsub.subscriptions.client_ids)
+    yield "pubsub_clients", len(report.node.subscriptions.client_ids)
     yield "watching_clients", report.probe.executor.listeners.watching_count
     yield "total_watched_keys", report.probe.executor.listeners.watched_count
     yield "total_blocking_keys", report.probe.clients.context.blocked_keys.keys_count
@@ -212,7 +212,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "keyspace_hits", counters.keyspace_hits
     yield "keyspace_misses", counters.keyspace_misses
     yield "prefetched_rows", counters.prefetched_rows  # not in Redis
-    topics = report.node.pubsub.subscriptions.topics
+    topics = report.node.subscriptions.topics
     yield "pubsub_channels", len(topics[CHANNEL])
     yield "pubsub_patterns", len(topics[PATTERN])
     yield "pubsubshard_channels", len(topics[SHARD])

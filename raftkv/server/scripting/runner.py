@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, cast
 
-from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.checks import NON_LOCAL_KEY, unserved_slot
 from raftkv.server.core.command_table import LOCAL, READ, WRITE, CommandSpec, integer_of, keys_of
 from raftkv.server.core.commands.connection.client import parse_timeout_ms, read_waitaof_counts
-from raftkv.server.core.commands.connection.pubsub import MESSAGE_TOO_LONG, NO_SHARD_CHANNELS
 from raftkv.server.core.commands.data.keys import read_database
 from raftkv.server.core.commands.data.steps import wrong_arity
 from raftkv.server.core.config.runtime import ServerSettings
@@ -24,14 +22,12 @@ from raftkv.server.core.executor.interfaces import (
     NOT_FROM_SCRIPT,
     CallContext,
     NodeHooks,
-    Publication,
     ScriptAborted,
     ScriptEnvironment,
 )
 from raftkv.server.core.keyspace.errors import TooSlow
 from raftkv.server.core.keyspace.layout import SCRIPTS_END, SCRIPTS_FIRST
 from raftkv.server.core.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
-from raftkv.server.core.session.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.server.scripting.commands import MAY_WRITE, NO_SCRIPT
 from raftkv.server.scripting.lua.interpreter import InvalidScript, LuaEngine, Script
 from raftkv.server.scripting.lua.timer import ScriptTimedOut
@@ -89,7 +85,6 @@ class Scripts:
         self.engine = LuaEngine(lambda: settings.config)
         self.check_time = self.engine.check_time
         self.timed_out = TimedOutScripts()
-        self.count_receivers = hooks.count_receivers
         self.ask_node = hooks.ask_node
 
     def make_runner(self, environment: ScriptEnvironment) -> ScriptRunner:
@@ -115,7 +110,6 @@ class ScriptRunner:
         self._users = environment.users
         self._counts = environment.counts
         self._stopwatch = environment.stopwatch
-        self._publications = environment.publications
         self._monitored = environment.monitored
         self._may_store = True
         #: Scripts that are known to be stored and marked as used, by their digests.
@@ -130,7 +124,7 @@ class ScriptRunner:
         #: True if `_refusal` may reject commands that other scripts can call.
         self._is_restricted = False
         self._has_keys = False
-        #: Number of changed rows and published messages at script start, possibly including its own source.
+        #: Number of changed rows, events and messages at script start, possibly including its own source.
         self._earlier_count = 0
         #: The digest or name of the most recently started script.
         self._name = b""
@@ -147,7 +141,6 @@ class ScriptRunner:
         self._is_observed = context.read_keys is not None or self._monitored.listener is not None
         self._denies_oom = is_out_of_memory
         keyspace = self.keyspace
-        published_count = len(self._publications)
         savepoint = keyspace.begin()
         keyspace.is_writing = self._may_store
         try:
@@ -161,7 +154,6 @@ class ScriptRunner:
             raise
         except Exception as failure:  # noqa: BLE001 - `error_of` re-raises fatal errors
             keyspace.rollback(savepoint)
-            del self._publications[published_count:]
             self._known.clear()
             if self._may_store and isinstance(failure, ScriptTimedOut | TooSlow):
                 self._scripts.timed_out.add(self._name, keyspace.timer_ns())
@@ -221,7 +213,7 @@ class ScriptRunner:
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
         self._begin(script.sha, is_readonly)
         self._has_keys = bool(keys)
-        self._earlier_count = len(self.keyspace.rows.undo) + len(self._publications)
+        self._earlier_count = len(self.keyspace.rows.undo) + len(self.keyspace.history.events)
         return self._engine.run(script, keys, argv, self._call, self._check_deadline)
 
     def _check_deadline(self) -> None:
@@ -265,7 +257,7 @@ class ScriptRunner:
         """
         self._begin(name, is_readonly)
         self._has_keys = True  # unknown here, so assume that it does
-        self._earlier_count = len(self._publications)
+        self._earlier_count = len(self.keyspace.history.events)
         reply = self._engine.run_python(name, run, self._call, self._check_deadline)
         if type(reply) is Error:
             raise ScriptAborted(reply)
@@ -336,7 +328,7 @@ class ScriptRunner:
                 return Error(f"ERR ACL failure in script: {denial.text(user)}")
             if refusal := user.sort_refusal(spec, args):
                 return refusal
-        if self._is_readonly and (spec.route is WRITE or "publishes" in spec.traits):
+        if self._is_readonly and spec.route is WRITE:
             return Error("ERR Write commands are not allowed from read-only scripts.")
         if not (self.checks.are_needed or self._denies_oom):
             return None
@@ -344,12 +336,12 @@ class ScriptRunner:
         is_out_of_memory = self._denies_oom and spec.route is WRITE
         refusal = self.checks.refusal(spec, args, keyspace.db, is_out_of_memory=is_out_of_memory)
         if refusal is None:
-            if spec.route is WRITE:
+            if "write" in spec.flags:
                 self._denies_oom = False
         elif refusal is NO_SPACE:
             keyspace.opened.close_all()
             # Abort only if there is something to undo, because an abort replaces the Lua runtime.
-            if len(keyspace.rows.undo) + len(self._publications) > self._earlier_count:
+            if len(keyspace.rows.undo) + len(self.keyspace.history.events) > self._earlier_count:
                 raise ScriptAborted(NO_SPACE)
         elif unserved_slot(refusal) is not None:
             return NON_LOCAL_KEY  # MOVED would say that no changes were made, but the script may have written
@@ -367,7 +359,7 @@ class ScriptRunner:
         return int(self.context.user.denial(spec, args) is None)
 
     def _call_local(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Run a command that uses no keys, such as PING, SELECT or PUBLISH, for a script.
+        """Run a command that uses no keys, such as PING or SELECT, for a script.
 
         Commands that need a client connection get an error.
         """
@@ -404,15 +396,4 @@ class ScriptRunner:
                 return cast(Reply, spec.handler(None, args))  # these handlers ignore the session
             case _ if "about_node" in spec.traits:
                 return self._scripts.ask_node(spec, args, self.context.user, self.context.is_standalone)
-            case b"spublish" if self.context.is_standalone and self.keyspace.ownership is not None:
-                return NO_SHARD_CHANNELS
-            case _ if "publishes" in spec.traits:
-                if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
-                    return MESSAGE_TOO_LONG
-                self.keyspace.rows.hold(memory_of(args))
-                is_shard = spec.name == b"spublish"
-                self._publications.append(Publication(args[1], args[2], is_shard))
-                return self._scripts.count_receivers(
-                    args[1], is_shard=is_shard, all_nodes=self.context.is_standalone
-                )
         return NOT_FROM_SCRIPT

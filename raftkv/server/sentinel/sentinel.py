@@ -10,6 +10,7 @@ from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS
 from raftkv.engine.transport.transport import Transport
 from raftkv.server.core.clients.pubsub import PubSub
+from raftkv.server.core.keyspace.events import Message
 from raftkv.server.core.session.session import NamedMaster, NamedReplica, NodeView
 from raftkv.server.sentinel.commands import build_sentinel_table
 
@@ -64,7 +65,7 @@ class Sentinel:
         switch = f"{self._name} {old.host} {old.port} {new.host} {new.port}"
         # node-redis listens for "switch-master" without the plus sign, so only this second event reaches it.
         demotion = self._replica_event(b"+slave", old.host, old.port)
-        self._pubsub.publish_events([[b"+switch-master", switch.encode()], demotion])
+        self._pubsub.deliver([(False, b"+switch-master", switch.encode()), demotion])
 
     def on_second(self) -> None:
         """Publish an event for each replica that appeared, went down or recovered.
@@ -83,12 +84,12 @@ class Sentinel:
                 events.append(self._replica_event(b"+sdown", *address))
         self._is_replica_up = now
         if events:
-            self._pubsub.publish_events(events)
+            self._pubsub.deliver(events)
 
-    def _replica_event(self, channel: bytes, host: str, port: int) -> list[bytes]:
+    def _replica_event(self, channel: bytes, host: str, port: int) -> Message:
         master = self.last_master
         text = f"slave {host}:{port} {host} {port} @ {self._name} {master.host} {master.port}"
-        return [channel, text.encode()]
+        return False, channel, text.encode()
 
     @property
     def master(self) -> NamedMaster | None:

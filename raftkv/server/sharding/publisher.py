@@ -1,6 +1,6 @@
 """Sends PUBLISH messages to the nodes of all other shards, at most once and in order.
 
-The messages from one event loop iteration form a batch, which is queued for every receiving node. Only one
+The messages from one log entry form a batch, which is queued for every receiving node. Only one
 request per node is in flight, and the next request carries all batches queued in the meantime. The queues
 share their batches and drop the oldest first, so together they use no more memory than the longest queue.
 
@@ -11,13 +11,13 @@ in that shard, and switching relays could reorder messages.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from raftkv.engine.engine import Engine
 from raftkv.engine.transport.handshake import Address
+from raftkv.server.core.clients.pubsub import PubSub
 from raftkv.server.core.session.session import NodeView
 from raftkv.server.sharding.messages import Accepted, Links, Published, RequestRefused, Response
 from raftkv.server.sharding.state.map import SlotMap
@@ -37,16 +37,6 @@ _RETRY_NS: Final = 100_000_000
 
 #: The id of a shard's Raft group, and a node's id in it.
 _NodeName = tuple[bytes, int]
-
-
-class Subscribers(Protocol):
-    """The interface to this node's pub/sub subscribers. `core.clients.pubsub` implements it."""
-
-    def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
-        """Queue (channel, text) `messages` from another shard for the subscribers of this node only."""
-
-    def count_dropped(self, count: int) -> None:
-        """Add `count` to the statistics of pub/sub messages that could not be delivered to a node."""
 
 
 @dataclass(slots=True)
@@ -76,7 +66,7 @@ class Publisher:
     """Sends this node's PUBLISH messages to the nodes of all other shards, and receives theirs."""
 
     def __init__(
-        self, node: NodeView, engine: Engine, slot_map: SlotMap, links: Links, subscribers: Subscribers
+        self, node: NodeView, engine: Engine, slot_map: SlotMap, links: Links, subscribers: PubSub
     ) -> None:
         self._name = engine.admission.cluster_id, node.settings.config.node_id
         self._map = slot_map
@@ -91,12 +81,9 @@ class Publisher:
         #: The `run_id` and `seq` of the last request from each sender.
         self._last_received: dict[_NodeName, tuple[bytes, int]] = {}
 
-    def publish(self, published: Iterable[list[bytes]]) -> None:
-        """Send the (channel, text) messages in `published` to every known node of the other shards."""
+    def publish(self, messages: list[tuple[bytes, bytes]]) -> None:
+        """Send the (channel, text) `messages` to every known node of the other shards."""
         if self._map.own_table is None:
-            return
-        messages = [(channel, text) for channel, text in published]
-        if not messages:
             return
         batch = _Batch(messages, sum(_MESSAGE_BYTES + len(channel) + len(text) for channel, text in messages))
         now_ns = self._clock.now_ns()
@@ -168,5 +155,5 @@ class Publisher:
         run_id, seq = self._last_received.get(request.source, (b"", 0))
         if request.run_id != run_id or request.seq > seq:
             self._last_received[request.source] = request.run_id, request.seq
-            self._subscribers.deliver_from_shard(request.messages)
+            self._subscribers.deliver([(False, channel, text) for channel, text in request.messages])
         return Accepted()

@@ -22,6 +22,7 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.core.checks import needs_repair, repair_advice
 from raftkv.server.core.clients.other_shards import WritingTask
+from raftkv.server.core.clients.pubsub import PubSub
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.resp.replies import Error, Reply
@@ -44,7 +45,7 @@ from raftkv.server.sharding.messages import (
     Transfer,
 )
 from raftkv.server.sharding.migrator import SlotMigrator
-from raftkv.server.sharding.publisher import Publisher, Subscribers
+from raftkv.server.sharding.publisher import Publisher
 from raftkv.server.sharding.receiver import Receiver
 from raftkv.server.sharding.redirects import Redirects
 from raftkv.server.sharding.reports import ReportExchange
@@ -118,7 +119,7 @@ class Shards:
         links: Links,
         loop: Loop,
         *,
-        subscribers: Subscribers,
+        subscribers: PubSub,
     ) -> None:
         """Set up sharding. Raises DataDirRefused if the stored data does not match the `shard` setting.
 

@@ -147,7 +147,7 @@ def _keep_the_scan_position(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _publish_events_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     def publish(self: Executor, result: tuple[Changes, int]) -> None:
-        self.on_events([message for event in result[0].events for message in messages_of(event)])
+        self.hooks.deliver(messages_of(result[0].events))
 
     _after(monkeypatch, Executor, "end_entry", publish)
 

@@ -32,9 +32,10 @@ MUTANTS = [
         killed_by="unit/server/test_lifecycle.py::test_each_tls_port_requires_tls",
     ),
     Mutant(
-        "messages_published_on_other_nodes_are_dropped",
-        edited(RunningNode.run, "self._server.pubsub.on_frame(sender, body)", "None"),
-        killed_by="unit/server/test_lifecycle.py::test_a_message_from_a_peer_reaches_subscribers",
+        "subscriber_reports_are_dropped",
+        edited(RunningNode.run, "self._server.on_peer_frame(sender, body)", "None"),
+        killed_by="simulation/nodes/test_pubsub.py::test_counts_survive_a_redial_and_end_with_a_shutdown",
+        failure="Hang|NoAnswer",
     ),
     # For example, changed users are not flushed.
     Mutant(
@@ -100,7 +101,7 @@ MUTANTS = [
     ),
     Mutant(
         "messages_do_not_reach_other_shards",
-        edited(Server.__init__, "self.pubsub.add_publish_listener(self.shards.publisher.publish)", "pass"),
+        edited(Server.__init__, "self.shards.publisher.publish(messages)", "None"),
         killed_by=(
             "unit/server/sharding/test_pubsub.py::"
             "test_messages_of_any_node_reach_every_node_once_and_in_order"

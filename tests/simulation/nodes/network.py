@@ -58,10 +58,11 @@ class Network:
         for each in self._sockets:
             each.notify()
 
-    def reset(self, host: Host) -> None:
-        """Break all connections of a host. Data in flight is lost."""
+    def reset(self, host: Host, peers: Iterable[Host] = ()) -> None:
+        """Break all connections of a host, or only those with `peers`. Data in flight is lost."""
         for each in self._sockets:
-            if host in (each.host, each.peer.host):
+            ends = {each.host, each.peer.host}
+            if host in ends and (not peers or ends <= {host, *peers}):
                 each.reset()
 
     def register(self, name: str) -> str:

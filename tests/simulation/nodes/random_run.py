@@ -20,6 +20,7 @@ from raftkv.engine.storage.directory import REJOINS
 from raftkv.server.core.keyspace.slots import slot_of
 from tests.simulation.nodes.invariants import Invariants
 from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.subscribers import Subscribers
 from tests.simulation.nodes.workload import TAG, Workload
 from tests.simulation.nodes.world import World, simulate
 from tests.support.file_corruption import KINDS, corrupt_file
@@ -31,7 +32,7 @@ _LAYOUTS: Final = (*[["abc"]] * 4, ["abcde"], ["abc", "def"])
 _PHASES: Final = (*["running"] * 3, "starting", "stopping", "joining", "catching up")
 _TRANSIENT_FAULTS: Final = (
     *("crash", "kill", "crash between file operations", "pause", "starvation"),
-    *("partition", "one-way partition", "isolation", "connection reset", "clock step"),
+    *("partition", "one-way partition", "isolation", "link cut", "connection reset", "clock step"),
     *("slow read", "slow write", "slow sync", "hanging read", "hanging write", "hanging sync"),
     *("failing read", "failing read", "failing write", "failing sync", "full disk"),
 )
@@ -73,12 +74,14 @@ async def _play(world: World, episodes_count: int) -> int:
     random = world.random
     layout = random.choice(_LAYOUTS)
     cache = f"log_cache_bytes_max={random.choice((1, 4096))}"
+    settings = {"debug_sizes": cache, "notify_keyspace_events": random.choice(("", "K$"))}
     if len(layout) > 1:
-        groups = await world.bootstrap_shards(*layout, debug_sizes=cache)
+        groups = await world.bootstrap_shards(*layout, **settings)
     else:
-        groups = [await world.bootstrap(*layout, debug_sizes=cache)]
+        groups = [await world.bootstrap(*layout, **settings)]
     injectors = [FaultInjector(world, group) for group in groups]
     workload = Workload(world, groups)
+    subscribers = Subscribers(world, groups[0])
     stop = asyncio.Event()
     migration_task = asyncio.create_task(_move_slot(world, groups, stop))
     for _ in range(episodes_count):
@@ -90,6 +93,7 @@ async def _play(world: World, episodes_count: int) -> int:
     await asyncio.sleep(1)
     stop.set()
     await migration_task
+    await subscribers.finish()
     answered_count = await workload.finish()
     for group in groups:
         await world.check_equal(group)
@@ -176,9 +180,14 @@ class FaultInjector:
                 await self._aim_at(random.choice(("start", "no_cluster", "members", "snapshot_offered")))
             case "catching up":
                 lagging = random.choice(self._group)
-                lagging.crash()
-                await asyncio.sleep(1)
+                if random.random() < 0.5:
+                    lagging.crash()
+                else:  # its clients stay connected
+                    world.isolate(lagging)
+                    world.network.reset(lagging, peers=self._group)
+                await asyncio.sleep(2)
                 await asyncio.gather(*(_try(machine, "RAFT", "COMPACT") for machine in self._group))
+                world.network.heal()
                 lagging.start()
                 victims = random.choice((victims, [lagging]))
                 await self._aim_at(random.choice(("snapshot_offered", "snapshot_installed")))
@@ -378,6 +387,8 @@ class FaultInjector:
                 case ["one-way", _]:
                     sides = [[machine], random.sample(self._group, random.randint(2, len(self._group)))]
                     world.network.cut(*random.sample(sides, 2), is_one_way=True)
+                case ["link", _]:
+                    world.network.cut([machine], [random.choice(self._group)])
                 case ["connection", _]:
                     world.network.reset(machine)
                 case ["clock", _]:

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Authority, write_private
-from tests.support.driven.cluster import three_nodes
 from tests.support.ports import free_ports
-from tests.support.wire import NoAnswer, Wire, error_prefix
+from tests.support.wire import NoAnswer, error_prefix
 from tests.unit.server.running import call, running_node, skip_seconds
 
 
@@ -41,27 +40,6 @@ def test_each_tls_port_requires_tls(tmp_path: Path) -> None:
                 with pytest.raises(NoAnswer):
                     await call(port, "PING")
                 assert await call(port, "PING", tls=tls) == b"PONG"
-
-    asyncio.run(run())
-
-
-def test_a_message_from_a_peer_reaches_subscribers(tmp_path: Path) -> None:
-    """The frames are those that a node of another cluster has sent for the same subscription."""
-    cluster = three_nodes()
-    cluster[1].ask("SUBSCRIBE news")
-    cluster.run(100)
-    cluster.is_held = True
-    cluster[2].ask("PUBLISH news remote")
-    frames = [frame for _, to, frame in cluster.published if to == 1]
-
-    async def run() -> None:
-        async with running_node(tmp_path) as node:
-            with Wire(node.config.port) as subscriber:
-                await asyncio.to_thread(subscriber.call, "SUBSCRIBE", "news")
-                for frame in frames:
-                    node.server.engine.links._listener.started.on_pubsub(2, frame)
-                await call(node.config.port, "PUBLISH", "news", "local")
-                assert await asyncio.to_thread(subscriber.receive) == [b"message", b"news", b"remote"]
 
     asyncio.run(run())
 

@@ -9,9 +9,9 @@ batch is handled depends on whether earlier replies are still pending:
     a write            is queued for the leader             is queued for the leader
     a read             runs once leadership is confirmed,   is queued too if more requests follow, up to
                        usually in the same loop iteration   64 reads; else it waits for all replies
-    PUBLISH            runs immediately                     is queued too, if a write is pending
+    SUBSCRIBE          runs immediately                     waits for all replies but confirmations
     a local command    runs immediately                     waits for all replies
-    a compound one     see `compound`: MULTI, WATCH and EXEC, scripts and blocking pops
+    a compound one     see `compound`: MULTI, WATCH and EXEC, scripts, blocking pops and PUBLISH
     an invalid one     is answered with an error            is answered with an error
 
 A batch that has to wait blocks the client, and all later requests stay in the `RequestQueue`. A read that is
@@ -34,7 +34,6 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any, Final
 
-from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.checks import unserved_slot
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.access import check_permissions, must_wait_for_users
@@ -69,7 +68,6 @@ from raftkv.server.core.command_table import (
     READ,
     WRITE,
     CommandSpec,
-    LateReply,
     Sliced,
     Suspended,
 )
@@ -77,15 +75,13 @@ from raftkv.server.core.executor.waiting_read import Specs, WaitingRead
 from raftkv.server.core.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.core.session.auth import log_out
 from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.subscriptions import INVALIDATIONS
 
 #: Maximum number of requests in a slice, which is the part of a pipeline that runs before replies are sent.
 #: This bounds the memory for the replies.
 _SLICE_COUNT: Final = 64
 #: A slice ends after this time so that `_run_backlog` can check whether the tick is overdue.
 _SLICE_NS: Final = 10_000_000
-
-#: After publishing this much, a client waits for its replies. Otherwise the queues would drop messages.
-_PUBLISHED_BYTES_MAX: Final = 1 << 20
 
 
 class Client:
@@ -140,7 +136,6 @@ class Client:
         self._ignores_pause = False
         #: The requests with a sequence number below this one have been shown by MONITOR.
         self._shown_end = 0
-        self._published_bytes = 0
 
     # -- connection events ------------------------------------------------------------------
 
@@ -585,10 +580,6 @@ class Client:
         """
         if self._connection.is_lost:
             return
-        if first_seq <= self._router.message_seq and self._context.pubsub.maybe_await_counts(
-            replies, partial(self.resolve, first_seq)
-        ):
-            return
         if self._executor.keyspace.ownership is not None:
             deliver = partial(self.resolve, first_seq, has_run=has_run)
             if (
@@ -623,7 +614,7 @@ class Client:
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
             spec = self._context.table.find(args)
-            is_read = spec is not None and spec.route is READ
+            is_read = spec is not None and spec.route in (READ, LOCAL)
             return self._router.refusal_of(args) if is_read else errors.UNKNOWN
 
         self.resolve(first_seq, list(map(error_for, commands)), has_run=False)
@@ -678,22 +669,18 @@ class Client:
         """
         session = self.session
         replies = self.replies
-        pubsub = self._context.pubsub
-        is_publish = "publishes" in spec.traits
         needs_catch_up = "needs_catch_up" in spec.traits
-        push_buffer = pubsub.push_buffers[session.client_id]
-        follows_write = replies.is_pending(self._router.queued_seq)
-        if replies.pending and not (is_publish and (follows_write or push_buffer.has_all_pending)):
+        is_subscription = "pubsub" in spec.flags and "while_subscribed" in spec.traits
+        push_buffer = self._context.pubsub.push_buffers[session.client_id]
+        if replies.pending and not (
+            is_subscription and self._context.confirmations.are_all_pending(push_buffer)
+        ):
             return 0, FOR_REPLIES
-        if is_publish and not pubsub.maybe_admit(push_buffer):
-            self._defer()
-            return 0, None
+        if "counts_subscribers" in spec.traits and session.is_standalone:
+            return self._router.write((spec,), [args], size_of([args]))
         if not self._may_begin(spec):
             self._timer.start()
             return 0, Wait(NODE, partial(self._may_begin, spec))
-        if follows_write:
-            count, wait = self._router.queue_message(spec, args)
-            return count, wait or self._count_published(args)
         replies.encode_answers()  # HELLO changes the protocol of later replies
         push_buffer.release_pushes()  # no message may follow the reply to UNSUBSCRIBE or RESET
         if needs_catch_up and self._can_catch_up() and self._depends_on_users(spec, args):
@@ -707,29 +694,20 @@ class Client:
         if isinstance(outcome, Sliced):
             self._context.callbacks.run_sliced(outcome, self, replies.reserve(1))
             return 1, FOR_REPLIES
-        if isinstance(outcome, LateReply):
-            pubsub.reserve(push_buffer, outcome)
-            return 1, self._count_published(args)
-        if isinstance(outcome, Encoded) and "pubsub" in spec.flags:
-            replies.ready.append(outcome.data)  # CLIENT REPLY does not suppress confirmations
-            replies.answers.append(Encoded(b""))
+        if is_subscription and isinstance(outcome, Encoded):
+            self._confirm(push_buffer, args, outcome.data)
         elif isinstance(outcome, Error) and unserved_slot(outcome) is not None:
             return 1, self._task.start(_ending_with(outcome), ())  # a task turns it into MOVED
         else:
             replies.answer(outcome)
         return 1, None
 
-    def _count_published(self, args: list[bytes]) -> Wait | None:
-        """Count the bytes of a PUBLISH whose reply is pending, in order to slow down fast publishers.
-
-        Each time the total exceeds `_PUBLISHED_BYTES_MAX`, reset it and return a `Wait` that blocks the
-        client until its pending replies arrive. Otherwise return None.
-        """
-        self._published_bytes += memory_of(args)
-        if self._published_bytes > _PUBLISHED_BYTES_MAX and self.replies.pending:
-            self._published_bytes = 0
-            return FOR_REPLIES
-        return None
+    def _confirm(self, push_buffer: PushBuffer, args: list[bytes], confirmation: bytes) -> None:
+        """Answer a SUBSCRIBE or UNSUBSCRIBE. Channels that do not use the log need no leader."""
+        is_local = self.session.sentinel is not None or (args[1:] == [INVALIDATIONS] and not push_buffer.held)
+        if is_local or not self._context.confirmations.maybe_delay(push_buffer, confirmation):
+            self.replies.ready.append(confirmation)  # CLIENT REPLY does not suppress confirmations
+            self.replies.answers.append(Encoded(b""))
 
     def _may_begin(self, spec: CommandSpec) -> bool:
         """True if `spec`, a command that does not go through Raft, may start now.

@@ -1,7 +1,7 @@
 """Starts the compound commands, which can't be routed as a read or a write by their name alone.
 
-These are scripts, blocking commands, commands with a STORE option, MULTI, WATCH, EXEC, and ACL and CONFIG
-changes. Depending on its arguments and the client's state, each runs as a read, a write or a `Task`.
+These are scripts, blocking commands, commands with a STORE option, PUBLISH, MULTI, WATCH, EXEC, and ACL and
+CONFIG changes. Depending on its arguments and the client's state, each runs as a read, a write or a `Task`.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class CompoundCommands:
             return self._read_streams(spec, args)
         if spec.read_form:
             return self._read_or_store(spec, spec.read_form, args)
+        if "publishes" in spec.traits:
+            return self._publish(spec, requests)
         if spec.route is not LOCAL:
             return self._start_task(spec, args, pop_or_wait(self._task, args), is_popping=True)
         if "changes_users" in spec.traits:
@@ -133,6 +135,17 @@ class CompoundCommands:
                 return 0, FOR_REPLIES
             return self._router.read((read_form,), [args])
         return self._router.write((spec,), [args], size_of([args]))
+
+    def _publish(self, spec: CommandSpec, requests: list[list[bytes]]) -> Started:
+        """Submit the first PUBLISH or SPUBLISH in `requests` as a write, with those that follow it."""
+        user = self._session.user
+        commands = requests[:1]
+        for args in requests[1:]:
+            is_alike = args[0] == commands[0][0] and len(args) == spec.arity
+            if not is_alike or (user.is_restricted and not user.allows(spec, args)):
+                break
+            commands.append(args)
+        return self._router.throttle_publisher(self._router.write((spec,), commands, size_of(commands)))
 
     # -- scripts ----------------------------------------------------------------------------
 

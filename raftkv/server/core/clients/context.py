@@ -24,6 +24,7 @@ from raftkv.server.core.clients.access import UnconfirmedLogins, must_wait_for_u
 from raftkv.server.core.clients.audit import Audit
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
 from raftkv.server.core.clients.other_shards import OtherShards
+from raftkv.server.core.clients.peer_subscribers import Confirmations
 from raftkv.server.core.clients.pubsub import PubSub, PushBuffer
 from raftkv.server.core.clients.push import send_invalidation, show_script_calls
 from raftkv.server.core.clients.thaw import Thaw
@@ -32,7 +33,6 @@ from raftkv.server.core.command_table import (
     CommandSpec,
     CommandTable,
     HandlerResult,
-    LateReply,
     Sliced,
     Suspended,
 )
@@ -61,12 +61,15 @@ _MONITORS_MAX: Final = 16
 def run_for_script(
     node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
 ) -> Reply:
-    """Return the reply to a script's node-local command, such as INFO. Raises CommandError if it fails.
+    """Return the reply to a script's node-local command, such as INFO, or to a forwarded PUBSUB.
 
     `is_standalone` is True if the script's client is in non-cluster mode.
     """
-    outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone, is_script=True), args)
-    assert not isinstance(outcome, Suspended | LateReply), f"{spec.name!r} waits"
+    try:
+        outcome = spec.handler(Session(0, node, user=user, is_standalone=is_standalone), args)
+    except CommandError as refused:
+        return refused.reply
+    assert not isinstance(outcome, Suspended), f"{spec.name!r} waits"
     return outcome.run() if isinstance(outcome, Sliced) else outcome
 
 
@@ -94,6 +97,7 @@ class ServerContext:
         "calls",
         "clock",
         "config",
+        "confirmations",
         "counts",
         "cut_offs",
         "errors",
@@ -129,6 +133,7 @@ class ServerContext:
         slowlog: SlowLog,
         address_book: AddressBook,
         pubsub: PubSub,
+        confirmations: Confirmations,
         other_shards: OtherShards,
         client_ports: Mapping[int, ClientPorts],
     ) -> None:
@@ -143,6 +148,7 @@ class ServerContext:
         self.node = node
         self._slowlog = slowlog
         self.pubsub = pubsub
+        self.confirmations = confirmations
         self._address_book = address_book
         self.audit = Audit(clock.now_ns)
         self._client_ports = client_ports
@@ -220,6 +226,8 @@ class ServerContext:
             "changes_users" not in spec.traits or self.node.lacks_users
         ):
             return errors.BEHIND
+        if self.is_unavailable and "subscribes" in spec.traits and session.sentinel is None:
+            return self.refusal()
         outcome: HandlerResult
         stopwatch = self.executor.stopwatch
         began_ns = stopwatch.now_ns()
@@ -387,6 +395,7 @@ class ServerContext:
         self.budget.remove(client_id)
         self.callbacks.long_reads.forget(client_id)
         self.pubsub.forget(client_id)
+        self.confirmations.forget(client_id)
         self._end_monitor(client_id)
         self._watched.pop(client_id, None)
         self._deferred.pop(client_id, None)

@@ -397,8 +397,8 @@ class Clients:
         for connection in list(self._connections.values()):
             session = connection.session
             if self.context.is_unavailable:
-                # Sentinel subscribers would otherwise wait for events that this node cannot observe.
-                if session.hides_outages or session.sentinel is not None:
+                # Subscribers on any port would otherwise wait for messages that this node cannot observe.
+                if session.hides_outages or session.sentinel is not None or session.is_subscribed:
                     connection.hang_up()
             elif connection.client.got_loading:
                 # Some clients retry a whole pipeline whose first reply is -LOADING, so the rest must not run.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.checks import ONLY_FIRST_SHARD
@@ -14,6 +15,9 @@ from raftkv.server.core.command_table import LOCAL, CommandSpec, CommandTable
 from raftkv.server.core.resp.replies import CommandError
 from raftkv.server.core.session.auth import must_authenticate
 from raftkv.server.core.session.session import Session
+
+#: The traits of the LOCAL commands that an unavailable node rejects, like data commands.
+_NEEDS_CLUSTER: Final = frozenset({"health_check", "watches", "subscribes", "counts_subscribers"})
 
 
 class Lookup:
@@ -155,7 +159,7 @@ class Lookup:
         Other commands are allowed, because operators need them during an outage. On a retired connection,
         data commands raise an error that closes it.
         """
-        needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
+        needs_data = spec.route is not LOCAL or not spec.traits.isdisjoint(_NEEDS_CLUSTER)
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
             raise CommandError(errors.LOADING)

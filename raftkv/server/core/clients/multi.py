@@ -6,12 +6,13 @@ pipelined like other writes. A transaction that needs several steps runs as a `T
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from typing import Final
 
-from raftkv.server.core.checks import is_denied_oom, unserved_slot
+from raftkv.server.core.checks import is_denied_oom
 from raftkv.server.core.clients.access import (
     as_queued,
     check_queued,
@@ -29,9 +30,9 @@ from raftkv.server.core.command_table import (
     LOCAL,
     READ,
     CommandSpec,
-    LateReply,
     Sliced,
     Suspended,
+    Trait,
     keys_of,
 )
 from raftkv.server.core.commands.data.keys import read_database
@@ -63,13 +64,14 @@ _TOO_LONG: Final = Error(
 )
 
 
-@dataclass(slots=True)
-class _LateReplies:
-    """Counts the commands in one EXEC, such as PUBLISH, whose replies await results from other nodes."""
+@cache
+def _as_write(spec: CommandSpec) -> CommandSpec:
+    """Return the spec with which a LOCAL command is sent to the leader as part of a transaction."""
+    return replace(spec, traits=spec.traits | {"runs_as_write"})
 
-    missing_count: int = 0
-    #: True once all commands have run, so the last of these replies must resume the task.
-    is_awaited: bool = False
+
+def _has_trait(queued: Queued, trait: Trait) -> bool:
+    return any(trait in spec.traits for spec, _ in queued.requests)
 
 
 class Multi:
@@ -119,12 +121,14 @@ class Multi:
                 return False
             if "no_multi" in spec.flags:
                 raise CommandError(Error("ERR Command not allowed inside a transaction"))
-            if not self._session.is_standalone and (spec.route is not LOCAL or self._needs_its_shard(spec)):
+            if not self._session.is_standalone and self._needs_slot_check(spec):
                 self._check_slot(queued, spec, args)
             if "changes_users" in spec.traits:
                 if self._context.executor.keyspace.ownership is not None:  # it is not in this shard's log
                     raise CommandError(USERS_IN_MULTI)
                 spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
+            if "counts_subscribers" in spec.traits and self._session.is_standalone:
+                spec = _as_write(spec)
             if self._context.config.maxmemory and self._is_out_of_memory(spec, args):
                 raise CommandError(OUT_OF_MEMORY)
             if queued.abort_reply is None:
@@ -152,9 +156,14 @@ class Multi:
         is_sure = self._group.is_serving and not self._replies.pending  # an earlier write may make room
         return is_sure and executor.is_out_of_memory and is_denied_oom(spec, args, executor.keyspace)
 
-    def _needs_its_shard(self, spec: CommandSpec) -> bool:
-        """True if `spec` is a pub/sub command and the cluster is sharded, so hash slots must be checked."""
-        return "pubsub" in spec.flags and self._context.executor.keyspace.ownership is not None
+    def _needs_slot_check(self, spec: CommandSpec) -> bool:
+        """True if a cluster client's command must fit the slot of its transaction.
+
+        Any node serves shard channels, so their slots only matter in a sharded cluster.
+        """
+        if "pubsub" in spec.flags:
+            return self._context.executor.keyspace.ownership is not None
+        return spec.route is not LOCAL
 
     def _check_slot(self, queued: Queued, spec: CommandSpec, args: list[bytes]) -> None:
         if refusal := cluster_refusal(spec, args):
@@ -174,6 +183,8 @@ class Multi:
         """
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
+        if not (self._session.is_standalone or queued.slots) and _has_trait(queued, "publishes"):
+            return False  # a follower forwards it instead of redirecting the client
         # Later requests must wait for an ACL change, because it may affect this client.
         return not any(spec.route is LOCAL or "changes_users" in spec.traits for spec, _ in queued.requests)
 
@@ -187,6 +198,8 @@ class Multi:
         if count:
             self._count_calls(queued)
             self._end_transaction()
+        if _has_trait(queued, "publishes"):
+            return self._router.throttle_publisher((count, wait))
         return count, wait
 
     def _needs_check(self, queued: Queued) -> bool:
@@ -200,7 +213,7 @@ class Multi:
     async def exec(self, queued: Queued) -> Reply:
         """Run an EXEC that takes several steps, for example after WATCH, and return its reply.
 
-        The data commands run atomically. Commands that do not go through Raft, such as PUBLISH, run after
+        The data commands run atomically. Commands that do not go through Raft, such as SUBSCRIBE, run after
         them. Raises CommandError for a redirect, a revoked permission or a cluster outage.
         """
         if self._needs_check(queued):
@@ -234,11 +247,27 @@ class Multi:
         if type(replies) is not list:
             return replies
         self._count_calls(queued)
+        # No message may precede the reply that confirms its subscription.
+        push_buffer = self._context.pubsub.push_buffers[self._session.client_id]
+        push_buffer.release_pushes()
+        subscribes = _has_trait(queued, "subscribes")
+        if subscribes:
+            push_buffer.hold()
         try:
-            with self._context.pubsub.holding(self._session.client_id):
-                return await self._add_local_replies(queued, replies)
+            reply = await self._add_local_replies(queued, replies)
+            if subscribes:
+                await self._wait_until(self._context.confirmations.counted_condition())
+            if _has_trait(queued, "publishes") and (is_over := self._context.pubsub.backlog_end()):
+                await self._wait_until(is_over)
+            return reply
         finally:
             self.unfinished_bytes = 0
+            if subscribes:
+                self._context.pubsub.push(push_buffer, push_buffer.end_holds(1))
+
+    async def _wait_until(self, is_over: Callable[[], bool]) -> None:
+        while not is_over():
+            await self._task.wait_for_tick()
 
     def _read(self, watch: Watch | None, reads: Transaction | None, _keyspace: Keyspace) -> Reply:
         """Check the watched keys, then run the read-only transaction `reads` and return its replies.
@@ -296,7 +325,7 @@ class Multi:
                 self._context.calls[spec.name] += 1
 
     async def _add_local_replies(self, queued: Queued, data_replies: list[Reply]) -> Reply:
-        """Run a transaction's node-local commands, such as PUBLISH, and return the complete EXEC reply.
+        """Run a transaction's node-local commands, such as SUBSCRIBE, and return the complete EXEC reply.
 
         `data_replies` are the replies to its data commands, which have already run.
         """
@@ -309,14 +338,11 @@ class Multi:
             self.unfinished_bytes = held_bytes_of(data_replies)
             context.count_allocated(self.unfinished_bytes)
         replies: list[Reply] = [None] * len(queued.requests)
-        late = _LateReplies()
-        push_buffer = context.pubsub.push_buffers[session.client_id]
         for position, (spec, args) in enumerate(queued.requests):
             if spec.route is not LOCAL:
                 replies[position] = next(left)
                 continue
-            is_publish = "publishes" in spec.traits
-            while context.is_overdue() or (is_publish and not context.pubsub.maybe_admit(push_buffer)):
+            while context.is_overdue():
                 context.defer(session.client_id, task.resume)
                 await FOR_TASK
             task.narrow_to(spec, args)
@@ -324,23 +350,15 @@ class Multi:
             outcome = late_refusal(session, queued, spec, args) or await task.run_local(spec, args)
             if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
                 raise CommandError(outcome)
-            if is_publish and isinstance(outcome, Error) and unserved_slot(outcome) is not None:
-                outcome = 0  # the subscribers moved too; an error could make the client retry the writes
             if "sets_tracking" in spec.traits and data_replies and session.tracker:
                 context.tracked.open(session.tracker, None)  # the reads have run under the old options
-            if isinstance(outcome, LateReply):
-                outcome.send_to(partial(self._put_late, late, replies, position))
-                late.missing_count += 1
-            elif isinstance(outcome, Sliced):
+            if isinstance(outcome, Sliced):
                 context.callbacks.run_sliced(outcome, task, 0)
                 replies[position] = self._encode_part(await FOR_TASK)
             elif isinstance(outcome, Suspended):
                 replies[position] = self._encode_part(await task.finish(outcome, may_block=False))
             else:
                 replies[position] = self._encode_part(outcome)
-        if late.missing_count:
-            late.is_awaited = True
-            await FOR_TASK
         return Encoded(encode(replies, protocol, self._context.config.reply_bytes_max))
 
     def _encode_part(self, reply: Reply) -> Encoded:
@@ -349,9 +367,3 @@ class Multi:
         self.unfinished_bytes += len(data)
         self._context.count_allocated(len(data))
         return Encoded(data)
-
-    def _put_late(self, late: _LateReplies, replies: list[Reply], position: int, reply: Reply) -> None:
-        replies[position] = self._encode_part(reply)
-        late.missing_count -= 1
-        if late.is_awaited and not late.missing_count:
-            self._group.when_stored(self._task.resume)  # `PubSub` must not be called back from here

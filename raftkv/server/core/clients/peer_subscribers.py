@@ -1,28 +1,35 @@
 """Exchanges subscriber counts with the other nodes.
 
-PUBLISH and PUBSUB use these counts inside scripts, which cannot wait for other nodes. Message delivery never
-depends on them.
+The leader answers PUBLISH and PUBSUB from these counts. A follower therefore confirms a SUBSCRIBE only once
+the leader has acknowledged it; see `Confirmations`. Message delivery never depends on the counts.
 
 A report contains the current counts for a few changed channels and patterns. The next report is sent once the
 peer acknowledges it, so a slow peer gets fewer reports, and no report keeps a peer busy for long.
 
 Reports are numbered, and a node with subscribers sends an empty one each second. A peer that has missed a
 report, or has restarted, rejects the next one. The sender then starts over with all its subscriptions.
+
+Applications build locks on these counts, so a subscriber must not disappear from them even briefly. While a
+sender starts over, its old counts stay in effect. A node also starts over when it starts or stops, which
+ends the counts of its former clients.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Final
 
 import msgspec
 
-from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
+from raftkv.server.core.clients.pubsub import PubSub, PushBuffer
+from raftkv.server.core.resp.replies import Encoded
 from raftkv.server.core.session.subscriptions import (
-    PATTERN,
     ReportedSubscriptions,
     Subscriptions,
     TopicKind,
@@ -34,16 +41,19 @@ _REPORT_BYTES: Final = 32 << 10
 #: A peer's unreported changes are dropped once they exceed the number of subscribed names by this many,
 #: because starting over is cheaper.
 _SURPLUS_CHANGES_MAX: Final = 1024
-#: A peer's subscriber counts expire after this many seconds without a report.
-_SILENT_SECONDS_MAX: Final = 3
+#: A peer's subscriber counts expire after this many seconds without a report or a Raft message, such as
+#: `Busy`.
+_SILENT_SECONDS_MAX: Final = 10
 
 
 class SubscribersReport(msgspec.Struct, array_like=True, tag=4):
     """A peer message with the sender's subscriber counts for some channels and patterns."""
 
     seq: int
-    #: True if this report supersedes all earlier reports from the sender.
+    #: True if the sender starts over with this report.
     is_first: bool
+    #: True if the sender has reported all its subscriptions since it started over.
+    is_complete: bool
     counts: list[tuple[TopicKind, bytes, Annotated[int, msgspec.Meta(ge=0)]]]
 
 
@@ -63,56 +73,63 @@ class _Sent:
     #: The number of the last report with changes. Receipts for earlier reports are stale.
     changes_seq: int = 0
     awaits_receipt: bool = False
-    #: The names whose counts have yet to be sent, oldest first. None if the next report has to start over.
-    unreported: OrderedDict[tuple[TopicKind, bytes], None] | None = None
+    #: True if the next tick sends an empty report, to find out whether the peer is missing any.
+    needs_probe: bool = False
+    #: The names whose counts have yet to be sent, oldest first, each with the version of its first unreported
+    #: change, or 0 after starting over. None if the next report has to start over.
+    unreported: OrderedDict[tuple[TopicKind, bytes], int] | None = None
+    #: The `PeerSubscribers.version` up to which all changes were sent, and acknowledged. -1 if incomplete.
+    sent_version: int = -1
+    acked_version: int = -1
 
 
 @dataclass(slots=True)
 class _Received:
-    """The sequence number and age of the last subscriber report that was accepted from one peer."""
+    """The state of the subscriber reports that were accepted from one peer."""
 
     seq: int
-    age_seconds: int = 0
+    #: The names that the peer has not reported again since it started over.
+    stale: set[tuple[TopicKind, bytes]]
+    silent_seconds: int = 0
 
 
 class PeerSubscribers:
     """Exchanges subscriber counts with the other nodes in the Raft group."""
 
     def __init__(
-        self, own: Subscriptions, links: Transport, loop: Loop, clock: Clock, bytes_max: int
+        self, own: Subscriptions, reported: ReportedSubscriptions, group: Group, links: Transport, loop: Loop
     ) -> None:
-        """Prepare to report this node's subscriptions, `own`, to its peers, and to receive theirs.
-
-        `bytes_max` limits the total memory for the peers' subscriptions.
-        """
+        """Prepare to report this node's subscriptions, `own`, and to collect the peers' in `reported`."""
         self._own = own
+        self._reported = reported
+        self._group = group
         self._links = links
         self._loop = loop
-        self._clock = clock
-        self.reported = ReportedSubscriptions(bytes_max)
-        self.reported.listen(self._update_patterns)
-        #: The union of this node's patterns and the reported ones.
-        self.patterns: set[bytes] = set()
+        #: Incremented for each change to this node's subscriptions.
+        self.version = 0
         #: Both by node id.
         self._sent: dict[int, _Sent] = {}
         self._received: dict[int, _Received] = {}
         self._is_scheduled = False
+        self._second_ns = group.clock.now_ns()
+        own.listen(self._on_change)
 
-    def _update_patterns(self, kind: TopicKind, name: bytes) -> None:
-        if kind is not PATTERN:
-            return
-        if name in self._own.topics[PATTERN] or name in self.reported.topics[PATTERN]:
-            self.patterns.add(name)
-        else:
-            self.patterns.discard(name)
+    @property
+    def counted_version(self) -> int:
+        """The `version` up to which the leader counts this node's subscribers. -1 if there is no leader."""
+        if self._group.is_leader:
+            return self.version
+        sent = self._sent.get(self._group.leader_id)
+        return -1 if sent is None else sent.acked_version
 
-    def on_change(self, kind: TopicKind, name: bytes) -> None:
-        """Record that a client of this node has subscribed or unsubscribed."""
-        self._update_patterns(kind, name)
+    # -- sending ----------------------------------------------------------------------------
+
+    def _on_change(self, kind: TopicKind, name: bytes) -> None:
+        self.version += 1
         changes_max = sum(map(len, self._own.topics)) + _SURPLUS_CHANGES_MAX
         for sent in self._sent.values():
             if sent.unreported is not None:
-                sent.unreported[kind, name] = None
+                sent.unreported.setdefault((kind, name), self.version)
                 if len(sent.unreported) > changes_max:
                     sent.unreported = None
         if not self._is_scheduled:
@@ -121,9 +138,8 @@ class PeerSubscribers:
 
     def _report_to_all(self) -> None:
         self._is_scheduled = False
-        for peer in self._links.peer_ids:
-            # Sequence numbers start at the current time, so receipts from before a restart never match.
-            self._report(peer, self._sent.setdefault(peer, _Sent(self._clock.wall_us())))
+        for peer, sent in self._sent.items():
+            self._report(peer, sent)
 
     def _report(self, peer: int, sent: _Sent) -> None:
         """Send `peer` a batch of changed subscriber counts, unless the previous batch is unacknowledged."""
@@ -132,55 +148,166 @@ class PeerSubscribers:
             return
         topics = self._own.topics
         if sent.unreported is None:
-            sent.unreported = OrderedDict.fromkeys(
-                (kind, name) for kind in TopicKind for name in topics[kind]
-            )
+            sent.unreported = OrderedDict(((kind, name), 0) for kind in TopicKind for name in topics[kind])
         counts = []
         size_bytes = 0
         while sent.unreported and size_bytes < _REPORT_BYTES:
             (kind, name), _ = sent.unreported.popitem(last=False)
-            topic = topics[kind].get(name)
-            counts.append((kind, name, len(topic.subscribers) if topic else 0))
+            counts.append((kind, name, self._own.count_subscribers(kind, name)))
             size_bytes += subscription_bytes(kind, name)
+        sent.sent_version = next(iter(sent.unreported.values()), self.version + 1) - 1
         sent.seq += 1
         sent.changes_seq = sent.seq
         sent.awaits_receipt = True
-        self._send(peer, SubscribersReport(sent.seq, is_first, counts))
+        report = SubscribersReport(sent.seq, is_first, sent.sent_version >= 0, counts)
+        sent.needs_probe = not self._send(peer, report)
 
-    def _send(self, peer: int, message: SubscribersReport | SubscribersReceipt) -> None:
-        self._links.send_pubsub(peer, msgspec.msgpack.encode(message))
+    def _send(self, peer: int, message: SubscribersReport | SubscribersReceipt) -> bool:
+        return self._links.send_pubsub(peer, msgspec.msgpack.encode(message))
 
     def on_receipt(self, peer: int, receipt: SubscribersReceipt) -> None:
         sent = self._sent.get(peer)
         if sent is not None and sent.changes_seq <= receipt.seq <= sent.seq:
             sent.awaits_receipt = False
-            if not receipt.is_accepted:
+            if receipt.is_accepted:
+                sent.acked_version = sent.sent_version
+            else:
+                sent.acked_version = -1
                 sent.unreported = None
             self._report(peer, sent)
 
+    def on_tick(self) -> None:
+        """Start reporting to new peers, and probe the peers that may be missing reports."""
+        for peer in self._links.peer_ids:
+            sent = self._sent.get(peer)
+            if sent is None:
+                # Sequence numbers start at the current time, so receipts from before a restart never match.
+                sent = self._sent[peer] = _Sent(self._group.clock.wall_us())
+                self._report(peer, sent)
+            elif sent.needs_probe and self._links.is_connected(peer):
+                sent.seq += 1
+                sent.needs_probe = not self._send(peer, SubscribersReport(sent.seq, False, False, []))
+
+    def close(self) -> None:
+        """Tell the peers that this node has no subscribers, because it has closed its client connections."""
+        for peer, sent in self._sent.items():
+            sent.awaits_receipt = False
+            sent.unreported = None
+            self._report(peer, sent)
+
+    # -- receiving --------------------------------------------------------------------------
+
     def on_report(self, peer: int, report: SubscribersReport) -> None:
-        last = self._received.get(peer)
-        is_accepted = report.is_first or (last is not None and report.seq == last.seq + 1)
+        reported = self._reported
         if report.is_first:
-            self.reported.remove_all(peer)
-        if is_accepted:
-            self._received[peer] = _Received(report.seq)
+            stale = {(kind, name) for kind in TopicKind for name in reported.names[kind].get(peer, ())}
+            self._received[peer] = _Received(report.seq - 1, stale)
+        received = self._received.get(peer)
+        is_accepted = received is not None and report.seq == received.seq + 1
+        if received is not None and is_accepted:
+            received.seq = report.seq
+            received.silent_seconds = 0
             for kind, name, count in report.counts:
-                self.reported.set_count(peer, kind, name, count)
+                reported.set_count(peer, kind, name, count)
+                received.stale.discard((kind, name))
+            while report.is_complete and received.stale:
+                reported.remove(peer, *received.stale.pop())
         self._send(peer, SubscribersReceipt(report.seq, is_accepted))
+        if (report.is_first or not is_accepted) and peer in self._sent:
+            self._sent[peer].needs_probe = True  # the peer may have restarted, and may soon be the leader
 
     def on_second(self) -> None:
-        """Expire the subscriber counts of unresponsive peers, and send empty reports as heartbeats."""
+        """Expire the subscriber counts of silent peers, and schedule empty reports as heartbeats."""
+        last_contact_ns = self._group.transitions.last_contact_ns
         for peer, received in list(self._received.items()):
-            received.age_seconds += 1
-            if received.age_seconds > _SILENT_SECONDS_MAX:
+            is_alive = last_contact_ns.get(peer, 0) > self._second_ns
+            received.silent_seconds = 1 if is_alive else received.silent_seconds + 1
+            if received.silent_seconds > _SILENT_SECONDS_MAX:
                 del self._received[peer]
-                self.reported.remove_all(peer)
+                self._reported.remove_all(peer)
+        self._second_ns = self._group.clock.now_ns()
         for peer, sent in list(self._sent.items()):
-            if peer in self._links.peer_ids and (self._own.size_bytes or sent.awaits_receipt):
-                sent.seq += 1
-                self._send(peer, SubscribersReport(sent.seq, False, []))
-            else:
+            if peer not in self._links.peer_ids:
                 del self._sent[peer]
-        if self._own.size_bytes:  # there may be a new peer
-            self._report_to_all()
+            elif self._own.size_bytes or sent.awaits_receipt:
+                sent.needs_probe = True
+        self.on_tick()
+
+
+class Confirmations:
+    """Delays the replies to SUBSCRIBE and UNSUBSCRIBE until the leader's counts include the change.
+
+    The subscription itself takes effect on arrival, because many clients do not wait for the confirmation
+    before they let another connection publish. Their messages are held until the confirmation is sent.
+    """
+
+    def __init__(self, pubsub: PubSub, peers: PeerSubscribers, group: Group) -> None:
+        self._pubsub = pubsub
+        self._peers = peers
+        self._group = group
+        #: By client id: the `PeerSubscribers.version` that each of its confirmations needs, oldest first.
+        self._waiting: dict[int, list[int]] = {}
+        #: When the waiting clients are disconnected unless the leader responds, in `DeadlineClock` time.
+        self._deadline_ns = 0
+
+    @property
+    def needs_ticks(self) -> bool:
+        return bool(self._waiting)
+
+    def are_all_pending(self, push_buffer: PushBuffer) -> bool:
+        """True if the client waits only for confirmations, so its next subscription can start immediately."""
+        replies = push_buffer.replies
+        return len(push_buffer.held) == replies.pending + len(replies.answers)
+
+    def maybe_delay(self, push_buffer: PushBuffer, confirmation: bytes) -> bool:
+        """Take over sending `confirmation`, unless it can be sent now. Return True if it is delayed.
+
+        The client must have no pending replies other than confirmations.
+        """
+        if self._peers.counted_version == self._peers.version and not push_buffer.held:
+            return False
+        if not self._waiting:
+            self._deadline_ns = self._group.deadline_clock.deadline_ns()
+        self._waiting.setdefault(push_buffer.session.client_id, []).append(self._peers.version)
+        push_buffer.hold(confirmation)
+        push_buffer.replies.reserve(1)
+        self._pubsub.push(push_buffer, [])  # a flush enforces the output limits
+        return True
+
+    def counted_condition(self) -> Callable[[], bool]:
+        """Return a condition that holds once the leader counts the current subscriptions, or on timeout."""
+        version = self._peers.version
+        clock = self._group.deadline_clock
+        deadline_ns = clock.deadline_ns()
+        return lambda: self._peers.counted_version >= version or clock.now_ns > deadline_ns
+
+    def forget(self, client_id: int) -> None:
+        """Remove all state for a disconnected client."""
+        self._waiting.pop(client_id, None)
+
+    def on_receipt(self, peer: int) -> None:
+        """Send the confirmations that a receipt from `peer` has made possible."""
+        if peer == self._group.leader_id:
+            self._deadline_ns = self._group.deadline_clock.deadline_ns()
+            self._send_counted()
+
+    def on_tick(self) -> None:
+        """Send the confirmations that a new leader counts. Disconnect their clients if no leader responds."""
+        if self._waiting:
+            self._send_counted()
+            if self._group.deadline_clock.now_ns > self._deadline_ns:
+                self._pubsub.disconnect(set(self._waiting), "no leader acknowledged their subscriptions")
+                self._waiting.clear()
+
+    def _send_counted(self) -> None:
+        counted_version = self._peers.counted_version
+        for client_id, versions in list(self._waiting.items()):
+            count = bisect_right(versions, counted_version)
+            if not count:
+                continue
+            del versions[:count]
+            if not versions:
+                del self._waiting[client_id]
+            push_buffer = self._pubsub.push_buffers[client_id]
+            push_buffer.send(push_buffer.end_holds(count))
+            push_buffer.resolve(push_buffer.replies.first_pending_seq, [Encoded(b"")] * count)

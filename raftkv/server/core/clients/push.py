@@ -11,6 +11,7 @@ from raftkv.server.core.command_table import READ, SCRIPT, WRITE, CommandSpec, k
 from raftkv.server.core.executor.script_calls import ScriptCall
 from raftkv.server.core.resp.replies import RESP3, Encoded, encode
 from raftkv.server.core.session.session import Session
+from raftkv.server.core.session.subscriptions import INVALIDATIONS
 from raftkv.server.core.session.tracking import Tracker
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
     elif (protocol := target.session.protocol) == RESP3:
         _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))
     elif tracker.redirect_id and target.session.is_subscribed:
-        _push(target, encode([b"message", b"__redis__:invalidate", keys], protocol))
+        _push(target, encode([b"message", INVALIDATIONS, keys], protocol))
 
 
 def cached_keys(tracker: Tracker, requests: Requests) -> tuple[list[bytes], bool]:

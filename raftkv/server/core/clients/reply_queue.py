@@ -58,13 +58,18 @@ class ReplyQueue:
         self.ready: list[bytes] = []
         #: Replies that wait for an earlier one: lists of consecutive replies, by their first sequence number.
         self._waiting: dict[int, list[bytes]] = {}
-        #: Total size of the replies in `_waiting`.
+        #: Total size of the replies in `_waiting`, and of the client's held pub/sub output.
         self.waiting_bytes = 0
 
     @property
     def pending(self) -> int:
         """Number of started requests that are unanswered, or that follow an unanswered request."""
         return self._reserved - self._open
+
+    @property
+    def first_pending_seq(self) -> int:
+        """The sequence number of the oldest request without a reply."""
+        return self._open
 
     def is_pending(self, seq: int) -> bool:
         """True if the request with the sequence number `seq`, or an earlier request, has no reply yet."""
@@ -238,6 +243,10 @@ class ReplyQueue:
         """Append encoded push messages after the replies that are ready."""
         self.encode_answers()
         self.ready += pushes
+
+    def count_held(self, grown_bytes: int) -> None:
+        """Count pub/sub output that waits for an earlier reply; see `PushBuffer.hold`."""
+        self.waiting_bytes += grown_bytes
 
     def take(self) -> bytes | None:
         """Remove all replies that can be sent now, and return their bytes. None if there are none."""

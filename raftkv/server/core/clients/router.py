@@ -19,7 +19,6 @@ from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.reply_queue import ReplyQueue
 from raftkv.server.core.clients.requests import first_slot_of, size_of
 from raftkv.server.core.clients.waiting import FOR_READ, FOR_REPLIES, NODE, Started, Wait
-from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.executor.waiting_read import ReplySink, Specs, WaitingRead
 from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
 
@@ -99,8 +98,6 @@ class Router:
         self._writes = context.group.writes
         #: The sequence number of the client's latest request in the write queue, or -1.
         self.queued_seq = -1
-        #: The sequence number of the client's latest PUBLISH in the write queue, or -1.
-        self.message_seq = -1
         #: Number of reads that went into the write queue since the last read that ran on this node.
         self._queued_reads_count = 0
 
@@ -163,7 +160,7 @@ class Router:
         return self._submit(specs[: len(requests)], requests, size_bytes)
 
     def _maybe_make_space(self, size_bytes: int) -> bool:
-        """True if `size_bytes` of pipelined reads or PUBLISH can be queued behind the client's writes now."""
+        """True if `size_bytes` of pipelined reads can be queued behind the client's writes now."""
         context = self._context
         has_space = size_bytes <= context.long_bytes and self._writes.maybe_make_space(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
@@ -180,28 +177,6 @@ class Router:
         self._timer.expire()
         return self._answer_all(requests, reason)
 
-    # -- messages ---------------------------------------------------------------------------
-
-    def queue_message(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Add a PUBLISH to the write queue so that it takes effect after the client's pending writes.
-
-        This node sends the message once the log entry is committed and applied. Return (1, None) if the
-        PUBLISH was queued, or else (0, the condition to wait for before retrying).
-        """
-        # Queueing lets later writes start immediately. However, all keyspace events of an entry precede its
-        # messages, so PUBLISH waits if writes generate events. Those of later writes would overtake it.
-        session = self._session
-        size_bytes = size_of([args])
-        # K and E only choose channels, and x and e report expiry and eviction. Other letters count.
-        has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))
-        # A shard leader would apply its key checks, which would change the reply for these clients.
-        is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
-        has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
-        if has_events or has_other_rules or not self._maybe_make_space(size_bytes):
-            return 0, FOR_REPLIES
-        self.message_seq = self._replies.next_seq
-        return self._submit((spec,), [args], size_bytes)
-
     # -- writes -----------------------------------------------------------------------------
 
     def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
@@ -210,8 +185,10 @@ class Router:
         `size_bytes` is an upper bound on the serialized size of `requests`.
         """
         context = self._context
-        if not (self._group.core.is_serving or context.takes_writes(forwards=self._session.is_standalone)):
-            return self._redirect(requests)
+        if not self._group.core.is_serving:
+            forwards = self._session.is_standalone or "publishes" in specs[0].traits
+            if not context.takes_writes(forwards=forwards):
+                return self._redirect(requests, forwards=forwards)
         if size_bytes > context.long_bytes:
             specs = specs[:1]
             requests = requests[:1]
@@ -219,6 +196,13 @@ class Router:
                 return self._answer_all(requests, errors.TOO_LARGE)
             size_bytes = size_of(requests)
         return self._submit(specs, requests, size_bytes)
+
+    def throttle_publisher(self, started: Started) -> Started:
+        """Make a client that has just published wait while this node's deliveries are backed up."""
+        count, wait = started
+        if wait is None and (is_over := self._context.pubsub.backlog_end()):
+            wait = Wait(NODE, is_over)
+        return count, wait
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
         writes = self._writes
@@ -277,16 +261,16 @@ class Router:
 
     # -- requests that this node can't serve ------------------------------------------------
 
-    def _redirect(self, requests: list[list[bytes]]) -> Started:
+    def _redirect(self, requests: list[list[bytes]], *, forwards: bool = False) -> Started:
         """Answer `requests` with MOVED or an error, and return (number answered, None).
 
-        If the client should wait for a leader instead, return (0, the condition to block it on).
+        If the client should wait for a leader instead, return (0, the condition to block it on). `forwards`
+        is True for requests that a follower forwards instead of redirecting them.
         """
-        if not self._must_refuse():
+        if not self._must_refuse(forwards):
             takes_writes = self._context.takes_writes
-            forwards = self._session.is_standalone
             self._timer.start()
-            return 0, Wait(NODE, lambda: self._must_refuse() or takes_writes(forwards=forwards))
+            return 0, Wait(NODE, lambda: self._must_refuse(forwards) or takes_writes(forwards=forwards))
         return self._refuse_all(requests)
 
     def _refuse_all(self, requests: list[list[bytes]]) -> Started:
@@ -295,12 +279,12 @@ class Router:
             self._replies.answer(self.refusal_of(args))
         return len(requests), None
 
-    def _must_refuse(self) -> bool:
+    def _must_refuse(self, forwards: bool) -> bool:
         """True if a request should get MOVED or an error now, instead of waiting for a leader.
 
         This is the case if the client can be redirected, or has already waited for `leader_wait_ms`.
         """
-        is_elsewhere = not self._session.is_standalone and self._context.other_leader() is not None
+        is_elsewhere = not forwards and self._context.other_leader() is not None
         return is_elsewhere or self._timer.has_waited_for_leader()
 
     def refusal_of(self, args: list[bytes]) -> Error:
@@ -310,6 +294,8 @@ class Router:
         """
         context = self._context
         spec = context.executor.commands.find(args)  # this table includes the internal EXEC command
+        if spec is not None and "publishes" in spec.traits:
+            return context.refusal()
         return (
             context.redirect(self._session, first_slot_of(spec, args) if spec else None) or context.refusal()
         )

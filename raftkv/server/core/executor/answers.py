@@ -20,12 +20,9 @@ from raftkv.server.core.command_table import decode_text
 from raftkv.server.core.executor.transactions import MAY_HAVE_CHANGED, TOO_LATE
 from raftkv.server.core.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
 
-#: The leader's reply to a queued PUBLISH. The client's node replaces it with the number of receivers.
-UNCOUNTED: Final = Encoded(b":0\r\n")
-
 #: Constant replies that are logged as their index in this tuple, so it is append-only. They are compared
 #: by identity, because a script can return any text.
-_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, PERMISSIONS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
+_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, PERMISSIONS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED)
 _KNOWN_CODES: Final = {id(reply): code for code, reply in enumerate(_KNOWN)}
 _RESP_CODE: Final = 127
 _INT_END: Final = 1 << 63

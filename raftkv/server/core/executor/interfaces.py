@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple, NoReturn, Protocol
+from typing import Final, NoReturn, Protocol
 
 from msgspec import Struct, field
 
@@ -17,7 +17,9 @@ from raftkv.server.core.acl.users import Users
 from raftkv.server.core.checks import Checks
 from raftkv.server.core.command_table import CommandSpec, CommandTable
 from raftkv.server.core.executor.script_calls import MonitoredCalls, ReadKeys
+from raftkv.server.core.keyspace.events import Message
 from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.keyspace.ownership import SlotRanges
 from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.resp.replies import RESP2, Error, Reply
 from raftkv.server.core.stats import CallCounts
@@ -41,33 +43,23 @@ class CallContext(CallRules, frozen=True):
 NO_CLIENT: Final = CallContext()
 
 
-class Publication(NamedTuple):
-    """A pub/sub message that is held back until the writes before it have been committed and applied.
-
-    It comes from a script, or from a PUBLISH that was pipelined behind writes. It travels in the log entry to
-    the node that the publishing client is connected to.
-    """
-
-    channel: bytes
-    message: bytes
-    is_shard: bool
-    #: True if the reply of the PUBLISH counts the receivers of all nodes. None if a script published it.
-    all_nodes: bool | None = None
-
-
 @dataclass(frozen=True, slots=True)
 class NodeHooks:
     """Callbacks from the executor to the rest of the server, such as pub/sub. The defaults do nothing."""
 
-    #: Sends keyspace notifications: `PubSub.publish_events`.
-    on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
-    #: Sends a `Publication`: `PubSub.publish`.
-    on_publication: Callable[..., None] = lambda *_, **__: None
-    #: Returns the reply to PUBLISH in a script: `PubSub.count_receivers`.
-    count_receivers: Callable[..., int] = lambda *_, **__: 0
+    #: True if this node has subscribers.
+    has_subscribers: Callable[[], bool] = lambda: False
+    #: These three are the methods of `PubSub` with the same names.
+    deliver: Callable[[list[Message]], None] = lambda _messages: None
+    on_snapshot: Callable[[], None] = lambda: None
+    on_slots_returned: Callable[[SlotRanges], None] = lambda _slots: None
+    #: Sends the committed (channel, payload) messages of this node's clients to the other shards.
+    send_to_shards: Callable[[list[tuple[bytes, bytes]]], None] = lambda _messages: None
+    #: See `CallRules.count_receivers`.
+    count_receivers: Callable[[bool, bytes], int] = lambda _is_shard, _channel: 0
     #: Called while entries are stored, if they have changed the slot table: `Shards.on_table_stored`.
     on_table_stored: Callable[[], None] = lambda: None
-    #: Runs a command such as INFO for a script: `clients.context.run_for_script`.
+    #: Runs a command such as INFO or PUBSUB without a connection: `clients.context.run_for_script`.
     ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: NOT_FROM_SCRIPT
 
 
@@ -94,8 +86,6 @@ class ScriptEnvironment(Struct, frozen=True):
     users: Users
     counts: CallCounts
     stopwatch: Stopwatch
-    #: The pub/sub messages that the scripts have published. They are sent once the log entry is stored.
-    publications: list[Publication]
     monitored: MonitoredCalls
 
 

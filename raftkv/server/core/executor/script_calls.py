@@ -50,8 +50,6 @@ class ReadKeys:
 class TrackedRead(NamedTuple):
     """The keys that a script read, sent with its reply to the client's node for CLIENT TRACKING."""
 
-    # The first field must be a number: that distinguishes this from a `Publication` once serialized.
-
     #: Index of the request's reply in the `Answer`.
     position: int
     keys: list[bytes] | None

@@ -8,7 +8,8 @@ derived from the changed rows.
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterable, Sized
+from typing import Any, Final
 
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.core.keyspace.databases import DatabaseMap
@@ -26,30 +27,42 @@ _OVERWRITING: Final = (b"$:set", b"store")
 _COLLECTION_CLASSES: Final = b"hlsz"
 #: Event classes of generic and string commands. If such a command deletes a key, only `del` is emitted.
 _WHOLE_KEY_CLASSES: Final = b"g$"
-#: Memory overhead of an event, excluding its key.
-_EVENT_BYTES: Final = 128
+#: Memory overhead of an event or a message, excluding its strings.
+EVENT_BYTES: Final = 128
 
 
 #: Event name, database, key, and whichever of the `notify-keyspace-events` flags K and E were set.
 #: Log entries encode it as a list.
 Event = tuple[bytes, int, bytes, bytes]
+#: A pub/sub message: whether it is for a shard channel, the channel, and the payload. A log entry lists its
+#: messages among its keyspace events, in the order in which they occurred.
+Message = tuple[bool, bytes, bytes]
 
 
-def messages_of(event: Event) -> list[list[bytes]]:
-    """Return the pub/sub messages for a keyspace event, each as [channel, payload]."""
-    name, db, key, channels = event
-    messages = []
-    if b"K" in channels:
-        messages.append([b"__keyspace@%d__:%b" % (db, key), name])
-    if b"E" in channels:
-        messages.append([b"__keyevent@%d__:%b" % (db, name), key])
+def is_message(event: Sized) -> bool:
+    """True if an item of `Changes.events` is a published message, and False if it is a keyspace event."""
+    return len(event) == 3
+
+
+def messages_of(events: Iterable[Any]) -> list[Message]:
+    """Return the messages that subscribers get for the `Changes.events` of a log entry."""
+    messages: list[Any] = []
+    for event in events:
+        if is_message(event):
+            messages.append(event)
+            continue
+        name, db, key, channels = event
+        if b"K" in channels:
+            messages.append((False, b"__keyspace@%d__:%b" % (db, key), name))
+        if b"E" in channels:
+            messages.append((False, b"__keyevent@%d__:%b" % (db, name), key))
     return messages
 
 
 class Events:
     """Collects the keyspace notifications of write commands, while `notify-keyspace-events` is on."""
 
-    def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event]) -> None:
+    def __init__(self, rows: WriteBatch, flags: bytes, added: list[Event | Message]) -> None:
         """Set up the collector for the event classes in `flags`, the value of `notify-keyspace-events`.
 
         `rows` is the write batch in which commands make their changes. Events are appended to `added`.
@@ -145,5 +158,5 @@ class Events:
         exceeds the write size limit.
         """
         if event[0] in self._classes:
-            self._rows.hold(_EVENT_BYTES + len(key))
+            self._rows.hold(EVENT_BYTES + len(key))
             self._added.append((event[2:], db, key, self._channels))

@@ -75,7 +75,7 @@ def has_forbidden_subscription(session: Session) -> bool:
     node = session.node
     user = session.user
     for kind in TopicKind if session.is_subscribed else ():
-        names = node.pubsub.subscriptions.names[kind].get(session.client_id)
+        names = node.subscriptions.names[kind].get(session.client_id)
         if names and not user.may_subscribe(names, are_patterns=kind is PATTERN):
             return True
     return session.is_monitor and not user.allows(node.commands.resolve([b"monitor"]), [b"monitor"])

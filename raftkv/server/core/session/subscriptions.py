@@ -8,19 +8,15 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from hashlib import blake2b
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-import msgspec
-
-from raftkv.server.core.command_table import LateReply
 from raftkv.server.core.keyspace.glob import GLOB_BYTES_MAX, compile_glob
-from raftkv.server.core.resp.replies import CommandError, Error, Reply
+from raftkv.server.core.resp.replies import CommandError, Error
 
 #: Maximum size of a message with its channel, and of the channel names in one command or reply.
 MESSAGE_BYTES_MAX: Final = 16 << 20
-#: Maximum number of channels in one PUBSUB NUMSUB, because peers have to queue the request.
-COUNTED_CHANNELS_MAX: Final = 16_384
+#: The channel on which CLIENT TRACKING redirects its invalidations. They do not come from the log.
+INVALIDATIONS: Final = b"__redis__:invalidate"
 #: Maximum byte comparisons to match patterns for one message or one PUBSUB CHANNELS. They take about 50 ms.
 _WORK_MAX: Final = 32 << 20
 #: The literal prefix of a pattern. Each message needs one lookup per distinct prefix length.
@@ -40,61 +36,6 @@ class TopicKind(IntEnum):
 
 
 CHANNEL, PATTERN, SHARD = TopicKind
-
-
-class Verb(IntEnum):
-    """The operation that each node runs for PUBLISH or PUBSUB. The numbers are part of the peer protocol."""
-
-    #: Arguments: channel and message.
-    PUBLISH = 0
-    #: Arguments: the channels whose subscribers are counted.
-    COUNT = 1
-    #: Arguments: none, or a pattern for the names.
-    LIST = 2
-    #: Arguments: node ids, each with a `patterns_checksum`. A node counts 1 for the one that describes it.
-    #: If none does, it lists its patterns.
-    CHECK_PATTERNS = 3
-
-
-class Tally(msgspec.Struct, array_like=True):
-    """The subscriber counts or channel names for a PUBLISH or PUBSUB: of one node, or summed over several."""
-
-    counts: list[int] = []
-    names: list[bytes] = []
-    is_refused: bool = False
-
-    def add(self, other: Tally) -> None:
-        """Add the counts and channel names of `other`. Raises ValueError if it has more or fewer counts."""
-        self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
-        self.names += other.names
-        self.is_refused |= other.is_refused
-
-
-class PubSubView(Protocol):
-    """The pub/sub interface for command handlers. `clients.pubsub` implements it."""
-
-    subscriptions: Subscriptions
-
-    def run(
-        self,
-        verb: Verb,
-        kind: TopicKind,
-        args: list[bytes],
-        shape: Callable[[Tally], Reply],
-        *,
-        all_nodes: bool,
-    ) -> Reply | LateReply:
-        """Publish a message, count subscribers or list channels, depending on `verb`.
-
-        `shape` builds the reply from the resulting counts or names. With `all_nodes`, the operation covers
-        the whole cluster, and may return a deferred reply (`LateReply`) that awaits the peers' responses.
-        """
-
-    def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Return cluster-wide counts or channels for PUBSUB, from the peers' last reported subscriptions."""
-
-    def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
-        """Return the cluster-wide PUBSUB NUMPAT reply. Unless `may_wait`, use cached data for the peers."""
 
 
 @dataclass(slots=True)
@@ -122,8 +63,6 @@ class Subscriptions:
         #: Incremented for each new subscription.
         self.seq = 0
         self.size_bytes = 0
-        #: The XOR of the hashes of all subscribed patterns.
-        self.patterns_checksum = 0
         #: By literal prefix, then by pattern: the expression for the rest, and its `_work_per_byte`.
         self._patterns: dict[bytes, dict[bytes, tuple[re.Pattern[bytes], int]]] = {}
         self._prefix_lengths: Counter[int] = Counter()
@@ -160,7 +99,6 @@ class Subscriptions:
                 prefix, rest = _split(name)
                 self._patterns.setdefault(prefix, {})[name] = self._compile(rest)
                 self._prefix_lengths[len(prefix)] += 1
-                self.patterns_checksum ^= _hash_of(name)
         own[name] = None
         self.seq += 1
         self.client_ids.add(client_id)
@@ -189,7 +127,6 @@ class Subscriptions:
         if not subscribers:
             del self.topics[kind][name]
             if kind is PATTERN:
-                self.patterns_checksum ^= _hash_of(name)
                 prefix = _split(name)[0]
                 del self._patterns[prefix][name]
                 if not self._patterns[prefix]:
@@ -205,13 +142,14 @@ class Subscriptions:
             for name in list(self.names[kind].get(client_id, ())):
                 self.remove(client_id, kind, name)
 
-    def find(self, kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
-        """Return the subscribed channel and patterns that match `channel`, and whether the list is complete.
+    def find(self, kind: TopicKind, channel: bytes) -> tuple[list[Topic], list[Topic]]:
+        """Return the subscribed channel and patterns that match `channel`, and the skipped patterns.
 
-        It is incomplete if some patterns were skipped, because matching them would take too long.
+        Patterns are skipped if matching them would take too long.
         """
         topic = self.topics[kind].get(channel)
         found = [] if topic is None else [topic]
+        skipped = []
         work = 0
         size = len(channel)
         for length in self._prefix_lengths if kind is CHANNEL else ():
@@ -219,11 +157,20 @@ class Subscriptions:
                 for name, (rest, work_per_byte) in patterns.items():
                     work += work_per_byte * size
                     if work_per_byte and work > _WORK_MAX:
+                        skipped.append(self.topics[PATTERN][name])
                         continue
                     # In Redis, not even a star matches the empty channel.
                     if rest.fullmatch(channel, length) and (channel or not name):
                         found.append(self.topics[PATTERN][name])
-        return found, work <= _WORK_MAX
+        return found, skipped
+
+    def find_candidates(self, kind: TopicKind, channel: bytes) -> list[Topic]:
+        """Return the subscribed channel, and all patterns whose literal prefix matches `channel`."""
+        topic = self.topics[kind].get(channel)
+        found = [] if topic is None else [topic]
+        for length in self._prefix_lengths if kind is CHANNEL else ():
+            found += [self.topics[PATTERN][name] for name in self._patterns.get(channel[:length], ())]
+        return found
 
     def count_receivers(self, kind: TopicKind, channel: bytes) -> int:
         """Return the number of subscriptions that match `channel`."""
@@ -232,27 +179,27 @@ class Subscriptions:
     def _count_of(self, topic: Topic) -> int:
         return len(topic.subscribers)
 
-    def tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Answer a PUBSUB query from this node's subscriptions.
+    def count_subscribers(self, kind: TopicKind, name: bytes) -> int:
+        """Return the number of clients that subscribe to exactly this channel or pattern."""
+        topic = self.topics[kind].get(name)
+        return 0 if topic is None else self._count_of(topic)
 
-        `Verb.COUNT` counts the subscribers of each channel in `args`. `Verb.LIST` lists the subscribed names,
-        filtered by the glob pattern in `args`, if any. If the list would be too large or too slow to filter,
-        the result is empty and has `is_refused` set.
+    def list_channels(self, kind: TopicKind, pattern: bytes | None) -> list[bytes]:
+        """Return the subscribed channels that match the glob `pattern`, or all of them if it is None.
+
+        Raises CommandError if the list would be too large, or too slow to filter.
         """
         topics = self.topics[kind]
-        if verb is Verb.COUNT:
-            return Tally([self._count_of(topics[name]) if name in topics else 0 for name in args])
-        if args and not _split(args[0])[1]:  # a plain name
-            return Tally(names=[name for name in args if name in topics])
+        if pattern is not None and not _split(pattern)[1]:  # a plain name
+            return [pattern] if pattern in topics else []
         names = list(topics)
-        if args:
-            pattern = args[0]
+        if pattern is not None:
             if len(pattern) > GLOB_BYTES_MAX or _work_per_byte(pattern) * sum(map(len, names)) > _WORK_MAX:
-                return Tally(is_refused=True)
-            names = [name for name in filter(compile_glob(pattern).fullmatch, names) if name or not pattern]
+                raise CommandError(TOO_MANY_TO_LIST)
+            names = [name for name in filter(compile_glob(pattern).fullmatch, names) if name]
         if sum(map(len, names)) > MESSAGE_BYTES_MAX:
-            return Tally(is_refused=True)
-        return Tally(names=names)
+            raise CommandError(TOO_MANY_TO_LIST)
+        return names
 
 
 class ReportedSubscriptions(Subscriptions):
@@ -260,17 +207,6 @@ class ReportedSubscriptions(Subscriptions):
 
     Each peer is stored as if it were one client, under its node id, along with its number of subscribers.
     """
-
-    def __init__(self, bytes_max: int) -> None:
-        super().__init__(bytes_max)
-        #: By node id: its `patterns_checksum`, according to its reports.
-        self.checksums: Counter[int] = Counter()
-
-    def remove(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
-        is_removed = super().remove(client_id, kind, name)
-        if is_removed and kind is PATTERN:
-            self.checksums[client_id] ^= _hash_of(name)
-        return is_removed
 
     def set_count(self, node_id: int, kind: TopicKind, name: bytes, count: int) -> None:
         """Record that the peer `node_id` has `count` subscribers to the channel or pattern `name`.
@@ -281,8 +217,7 @@ class ReportedSubscriptions(Subscriptions):
         if not count:
             self.remove(node_id, kind, name)
         elif has_space or name in self.names[kind].get(node_id, ()):
-            if self.add(node_id, kind, name) and kind is PATTERN:
-                self.checksums[node_id] ^= _hash_of(name)
+            self.add(node_id, kind, name)
             self.topics[kind][name].subscribers[node_id] = count
 
     def _count_of(self, topic: Topic) -> int:
@@ -291,10 +226,6 @@ class ReportedSubscriptions(Subscriptions):
     def _compile(self, rest: bytes) -> tuple[re.Pattern[bytes], int]:
         # Overcounting is less harmful than letting one client's patterns stall every node.
         return super()._compile(rest if len(rest) <= _REPORTED_REST_BYTES_MAX else b"*")
-
-
-def _hash_of(pattern: bytes) -> int:
-    return int.from_bytes(blake2b(pattern, digest_size=16).digest())
 
 
 def _split(pattern: bytes) -> tuple[bytes, bytes]:

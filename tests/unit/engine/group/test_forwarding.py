@@ -16,7 +16,6 @@ from raftkv.engine.group.batch import (
 from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import BatchResult, PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
-from raftkv.server.core.executor.interfaces import Publication
 from tests.unit.engine.group.queues import Sink, add, new_queue
 
 INCARNATION = 77
@@ -95,7 +94,7 @@ def test_only_the_remainder_of_a_split_batch_is_lost_with_its_leader() -> None:
 
 def test_the_messages_of_an_abandoned_script_are_still_published() -> None:
     """Its writes have taken effect."""
-    outbox, messages = ForwardOutbox(2, INCARNATION), [Publication(b"channel", b"text", is_shard=False)]
+    outbox, messages = ForwardOutbox(2, INCARNATION), [0]
     forward(outbox, batch_of(b"a"))
     forward(outbox, batch_of(b"b"))
     outbox.cancel_in_flight()

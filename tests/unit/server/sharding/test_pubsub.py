@@ -46,20 +46,20 @@ def test_messages_of_any_node_reach_every_node_once_and_in_order() -> None:
     nodes = [node for cluster in shards.clusters for node in cluster.nodes.values()]
     clients = [subscriber(node, request) for node in nodes for request in ("SUBSCRIBE news", "PSUBSCRIBE n*")]
     for node in nodes:
-        assert node.ask(*(f"PUBLISH news {number}" for number in range(20))) == [2] * 20
+        assert node.ask(*(f"PUBLISH news {number}" for number in range(20))) == [6] * 20
         shards.settle()
         assert [messages(each) for each in clients] == [[b"%d" % n for n in range(20)]] * len(clients)
 
 
 @pytest.mark.slow
-def test_messages_need_no_leader_and_a_dead_node_does_not_affect_the_others() -> None:
+def test_the_receiving_shard_needs_no_leader_and_a_dead_node_does_not_affect_the_others() -> None:
     shards = Shards()
     client = subscriber(shards[2][3])
     sender = shards[1][2].connect()
-    for node in (shards[1][1], shards[1][3], shards[2][1], shards[2][2]):
+    for node in (shards[2][1], shards[2][2]):
         node.is_stopped = True
     for number in range(8):
-        shards.run(500)
+        shards.run(300)
         assert sender.ask(f"PUBLISH news {number}") == [0]
         shards.settle()
         assert messages(client) == [b"%d" % number]
@@ -187,8 +187,8 @@ def test_a_shard_channel_is_only_in_the_shard_of_its_slot() -> None:
     assert "non local key" in shards.ask(1, script)[0]
 
     clients = [subscriber(node, "SSUBSCRIBE t") for node in shards[2].nodes.values()]
-    assert shards[2][3].ask("SPUBLISH t follower") == [1]
-    assert shards.ask(2, script, "MULTI", "INCR t", "SPUBLISH t transaction", "EXEC")[-1] == [1, 1]
+    assert shards[2][3].ask("SPUBLISH t follower") == [3]
+    assert shards.ask(2, script, "MULTI", "INCR t", "SPUBLISH t transaction", "EXEC")[-1] == [1, 3]
     shards.settle()
     assert [messages(each) for each in clients] == [[b"follower", b"script", b"transaction"]] * 3
     assert shards.ask(2, "PUBSUB SHARDCHANNELS", "PUBSUB SHARDNUMSUB t") == [[b"t"], [b"t", 1]]
@@ -209,15 +209,29 @@ def test_a_release_ends_the_subscriptions_of_its_slots_on_all_nodes() -> None:
         assert client.ask("SSUBSCRIBE t") == []
     assert mixed.take() == b">3\r\n$12\r\nsunsubscribe\r\n$1\r\nt\r\n:1\r\n"
     assert shards[1][2].ask("PUBSUB SHARDCHANNELS", "PUBSUB CHANNELS") == [[b"other"], [b"t"]]
-    assert shards.ask(1, "MULTI", "SPUBLISH t 1", "EXEC")[-1] == [0]
+    publisher = shards[1][2].connect()
+    assert publisher.ask("SPUBLISH t 1") == []
     gate.let_pass()
     shards.run(300)
-    assert [texts(client.replies()) for client in clients] == [[MOVED_TO_2]] * 3
+    assert [texts(client.replies()) for client in (*clients, publisher)] == [[MOVED_TO_2]] * 4
 
     shards.assert_clean()
     shards.move("t", 2, 1)
     assert clients[0].ask("SSUBSCRIBE t") == [[b"ssubscribe", b"t", 1]]
     assert shards.ask(2, "SPUBLISH t 1") == [MOVED_TO_1]
+
+
+def test_a_lagging_node_ends_the_subscriptions_of_a_slot_that_left_and_came_back() -> None:
+    shards = Shards()
+    client = subscriber(shards[1][3], "SSUBSCRIBE t")
+    shards[1].isolate(3)
+    shards.move("t", 1, 2)
+    shards.ask(2, "SPUBLISH t missed")
+    shards.run(500)
+    shards.move("t", 2, 1)
+    shards[1].heal()
+    shards.run(500)
+    assert client.replies() == [[b"sunsubscribe", b"t", 0]]
 
 
 def test_the_standalone_port_has_channels_of_all_shards_but_no_shard_channels() -> None:

@@ -197,7 +197,7 @@ def on_reset(session: Session, _args: list[bytes]) -> Reply:
         session.node.set_monitor(session, is_on=False)
         session.is_monitor = False
     if session.is_subscribed:
-        session.node.pubsub.subscriptions.remove_all(session.client_id)
+        session.node.subscriptions.remove_all(session.client_id)
         session.subscription_counts = [0, 0, 0]
     session.protocol = 2
     session.db = 0

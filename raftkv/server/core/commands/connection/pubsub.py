@@ -1,41 +1,37 @@
 """SUBSCRIBE, PUBLISH, PUBSUB and their variants for patterns and shard channels.
 
-PUBLISH reaches all nodes. SPUBLISH reaches the nodes of the shard that serves the channel's slot. On the
-standalone port, subscriber counts and channel lists cover all nodes of this Raft group. On the cluster port
-they cover only this node, as in Redis Cluster.
+PUBLISH and SPUBLISH are writes, which add their message to the log entry; `clients.pubsub` delivers it. They
+count the subscribers on all nodes of this Raft group. So does PUBSUB on the standalone port, by running at
+the leader. On the cluster port it covers only this node, because cluster clients sum over all nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raftkv.server.core.checks import not_served
-from raftkv.server.core.command_table import CommandSpec, KeySpec, LateReply, check_count
+from raftkv.server.core.command_table import CommandSpec, KeySpec, Trait, check_count
 from raftkv.server.core.commands.specs import command, container
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import CROSS_SLOT, RESP3, CommandError, Encoded, Error, Reply, encode
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.subscriptions import (
     CHANNEL,
-    COUNTED_CHANNELS_MAX,
     MESSAGE_BYTES_MAX,
     PATTERN,
     SHARD,
-    TOO_MANY_TO_LIST,
-    Tally,
+    Subscriptions,
     TopicKind,
-    Verb,
 )
 
-MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB, no changes were made")
+_MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB, no changes were made")
 _NAMES_TOO_LONG: Final = Error("ERR channel names exceed 16 MB in total, no changes were made")
-NO_SHARD_CHANNELS: Final = Error(
+_NO_SHARD_CHANNELS: Final = Error(
     "ERR shard channels require the cluster port in a sharded cluster;"
     " connect to that port, or use PUBLISH and SUBSCRIBE"
 )
-_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command accepts at most {COUNTED_CHANNELS_MAX} channels")
 
 
 def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
@@ -84,7 +80,7 @@ def _check_shard(session: Session, channel: bytes) -> None:
     if (ownership := session.node.keyspace.ownership) is None:
         return
     if session.is_standalone:
-        raise CommandError(NO_SHARD_CHANNELS)
+        raise CommandError(_NO_SHARD_CHANNELS)
     if not ownership.has_slot(slot := slot_of(channel)):
         raise CommandError(not_served(slot))
 
@@ -103,61 +99,49 @@ def _count(session: Session, kind: TopicKind) -> int:
     return counts[SHARD] if kind is SHARD else counts[CHANNEL] + counts[PATTERN]
 
 
-def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
-    if len(args[1]) + len(args[2]) > MESSAGE_BYTES_MAX:
-        return MESSAGE_TOO_LONG
-    if kind is SHARD:
-        _check_shard(session, args[1])
-    return session.node.pubsub.run(
-        Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], all_nodes=session.is_standalone
+def on_publish(is_shard: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
+    _, channel, text = args
+    if len(channel) + len(text) > MESSAGE_BYTES_MAX:
+        return _MESSAGE_TOO_LONG
+    if is_shard and keyspace.rules.is_standalone and keyspace.ownership is not None:
+        return _NO_SHARD_CHANNELS
+    keyspace.publish((is_shard, channel, text))
+    return keyspace.rules.count_receivers(is_shard, channel)
+
+
+def _visible_to(session: Session) -> list[Subscriptions]:
+    """Return the subscriptions that PUBSUB reports to this client."""
+    node = session.node
+    return (
+        [node.subscriptions, node.reported_subscriptions] if session.is_standalone else [node.subscriptions]
     )
 
 
-def _query(
-    session: Session, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply]
-) -> Reply | LateReply:
-    """Run a PUBSUB subcommand that lists channels or counts subscribers. `shape` formats the result.
-
-    For a non-cluster client, the query covers the whole Raft group, so the reply may be deferred. A script
-    cannot wait, so it uses the subscriptions that the other nodes last reported.
-    """
-    if session.is_script and session.is_standalone:
-        return shape(session.node.pubsub.reported_tally(verb, kind, args))
-    return session.node.pubsub.run(verb, kind, args, shape, all_nodes=session.is_standalone)
-
-
-def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
-    def shape(tally: Tally) -> Reply:
-        return TOO_MANY_TO_LIST if tally.is_refused else list(dict.fromkeys(tally.names))
-
+def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     check_count(args, 3)
     _check_names(args[2:])
-    return _query(session, Verb.LIST, kind, args[2:], shape)
+    pattern = args[2] if len(args) > 2 else None
+    return list({name: None for each in _visible_to(session) for name in each.list_channels(kind, pattern)})
 
 
-def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
-    def shape(tally: Tally) -> Reply:
-        return [item for pair in zip(args[2:], tally.counts, strict=True) for item in pair]
-
-    if len(args) - 2 > COUNTED_CHANNELS_MAX:  # this bounds the memory of the requests that peers queue
-        return _TOO_MANY_TO_COUNT
+def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     _check_names(args[2:])
-    return _query(session, Verb.COUNT, kind, args[2:], shape)
+    visible = _visible_to(session)
+    reply: list[Reply] = []
+    for name in args[2:]:
+        reply += name, sum(each.count_subscribers(kind, name) for each in visible)
+    return reply
 
 
-def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
-    """PUBSUB NUMPAT: count the distinct patterns that clients subscribe to.
-
-    The count covers this node in cluster mode, and the whole Raft group otherwise.
-    """
-    if not session.is_standalone:
-        return len(session.node.pubsub.subscriptions.topics[PATTERN])
-    return session.node.pubsub.count_patterns(may_wait=not session.is_script)
+def on_numpat(session: Session, _args: list[bytes]) -> Reply:
+    return len({name for each in _visible_to(session) for name in each.topics[PATTERN]})
 
 
 _QUERIES = "pubsub loading stale"
 _SUBSCRIBES = f"{_QUERIES} noscript"
 _PUBLISHES = f"{_QUERIES} fast may_replicate"
+_WRITES: tuple[Trait, ...] = ("publishes", "runs_as_write", "ignores_db", "keeps_open")
+_COUNTS: tuple[Trait, ...] = ("about_node", "counts_subscribers")
 #: Cluster clients route shard channels like keys.
 _ONE = KeySpec(1, 1, 1, ("not_key",))
 _ALL = KeySpec(1, -1, 1, ("not_key",))
@@ -213,20 +197,14 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=_ALL,
         traits=["while_subscribed", "needs_connection"],
     ),
-    command("publish", 3, partial(on_publish, CHANNEL), _PUBLISHES, "pubsub", traits=["publishes"]),
-    command("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),
+    command("publish", 3, partial(on_publish, False), _PUBLISHES, "pubsub", traits=_WRITES),
+    command("spublish", 3, partial(on_publish, True), _PUBLISHES, "pubsub", keys=_ONE, traits=_WRITES),
     container(
         "pubsub",
-        command(
-            "pubsub|channels", -2, partial(on_channels, CHANNEL), _QUERIES, "pubsub", traits=["about_node"]
-        ),
-        command("pubsub|numpat", 2, on_numpat, _QUERIES, "pubsub", traits=["about_node"]),
-        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _QUERIES, "pubsub", traits=["about_node"]),
-        command(
-            "pubsub|shardchannels", -2, partial(on_channels, SHARD), _QUERIES, "pubsub", traits=["about_node"]
-        ),
-        command(
-            "pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _QUERIES, "pubsub", traits=["about_node"]
-        ),
+        command("pubsub|channels", -2, partial(on_channels, CHANNEL), _QUERIES, "pubsub", traits=_COUNTS),
+        command("pubsub|numpat", 2, on_numpat, _QUERIES, "pubsub", traits=_COUNTS),
+        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _QUERIES, "pubsub", traits=_COUNTS),
+        command("pubsub|shardchannels", -2, partial(on_channels, SHARD), _QUERIES, "pubsub", traits=_COUNTS),
+        command("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _QUERIES, "pubsub", traits=_COUNTS),
     ),
 )

@@ -349,21 +349,6 @@ def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None
     assert client.replies() == [b"OK"] * 8
 
 
-def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_rejected(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The client got the list without that peer's channels."""
-    cluster = three_nodes()
-    cluster[2].connect_standalone().ask("SUBSCRIBE " + "c" * 2000)
-    links = cluster[2].clients.context.pubsub._links
-    send = links.send_pubsub
-    monkeypatch.setattr(links, "send_pubsub", lambda to, body: len(body) < 1000 and send(to, body))
-    client = cluster[1].connect_standalone()
-    client.send("PUBSUB CHANNELS")
-    cluster.run(400)
-    assert client.take().startswith(b"-ERR too many channels to list")
-
-
 def test_the_slow_log_has_a_bounded_length() -> None:
     """Each entry may take 4 KB."""
     allowed, refused = single_node().ask(

@@ -1,12 +1,14 @@
-"""PUBLISH and PUBSUB in scripts, which count the subscribers that other nodes have reported."""
+"""PUBLISH and PUBSUB count the subscribers that other nodes have reported."""
 
 from __future__ import annotations
 
+from operator import add
 from random import Random
 from typing import Any
 
 import pytest
 
+from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Node, three_nodes
 
 
@@ -14,7 +16,7 @@ def in_script(node: Node, request: str, command: str = "EVAL") -> Any:
     return node.connect_standalone().ask(f"{command} return(redis.call(unpack(ARGV))) 0 {request}")[0]
 
 
-def test_scripts_count_the_subscribers_of_all_nodes_only_on_the_standalone_port() -> None:
+def test_counts_cover_all_nodes_except_for_pubsub_on_the_cluster_port() -> None:
     cluster = three_nodes()
     for node_id in 1, 2, 2, 3:
         cluster[node_id].connect().ask("SUBSCRIBE news", f"PSUBSCRIBE n?w* *{node_id}", "SSUBSCRIBE s")
@@ -28,9 +30,11 @@ def test_scripts_count_the_subscribers_of_all_nodes_only_on_the_standalone_port(
     everything = {**queries, "PUBLISH news m": 8, "PUBLISH to2 m": 2, "PUBLISH no m": 0, "SPUBLISH s m": 4}
     for node in cluster[1], cluster[2]:
         assert {request: in_script(node, request) for request in everything} == everything
+        assert node.connect_standalone().ask(*everything) == list(everything.values())
         assert {request: in_script(node, request, "EVAL_RO") for request in queries} == queries
     script = "EVAL return{redis.call('publish','news','m'),redis.call('pubsub','numsub','news')} 0"
-    assert cluster[1].ask(script) == [[2, [b"news", 1]]]
+    assert cluster[1].ask(script) == [[8, [b"news", 1]]]
+    assert cluster[2].ask("PUBSUB NUMSUB news") == [[b"news", 2]]
 
 
 @pytest.mark.slow
@@ -50,17 +54,8 @@ def test_counts_recover_from_lost_reports_and_receipts() -> None:
         for node in cluster.nodes.values():
             node.server.on_second()
         cluster.settle()
-        assert [in_script(cluster[1], query)] == cluster[1].connect_standalone().ask(query)
-
-
-def test_a_restarted_node_receives_the_counts_and_its_old_subscribers_are_dropped() -> None:
-    cluster = three_nodes()
-    for node_id in 2, 3:
-        cluster[node_id].connect().ask(f"SUBSCRIBE c{node_id}")
-    cluster.restart(3)
-    cluster.run_seconds(4)
-    for node in cluster.nodes.values():
-        assert in_script(node, "PUBSUB CHANNELS", "EVAL_RO") == [b"c2"]
+        second, third = (cluster[node_id].ask(query)[0][1::2] for node_id in (2, 3))
+        assert in_script(cluster[1], query)[1::2] == list(map(add, second, third))
 
 
 def test_nothing_is_reported_without_subscribers() -> None:
@@ -78,7 +73,7 @@ def test_changes_do_not_pile_up_for_a_stopped_peer(monkeypatch: pytest.MonkeyPat
     client = cluster[2].connect()
     cluster[3].is_stopped = True
     client.ask("SUBSCRIBE kept")
-    sent = cluster[2].server.pubsub.peers._sent[3]
+    sent = cluster[2].server.peer_subscribers._sent[3]
     seq = sent.seq
     for number in range(30):
         client.ask(f"SUBSCRIBE {number}", f"UNSUBSCRIBE {number}")
@@ -86,7 +81,7 @@ def test_changes_do_not_pile_up_for_a_stopped_peer(monkeypatch: pytest.MonkeyPat
     assert sent.seq == seq
     cluster[3].is_stopped = False
     cluster.run_seconds(1)
-    assert list(cluster[3].server.pubsub.peers.reported.topics[0]) == [b"kept"]
+    assert list(cluster[3].server.reported_subscriptions.topics[0]) == [b"kept"]
 
 
 def test_a_long_pattern_of_a_peer_is_matched_only_by_its_prefix() -> None:
@@ -103,43 +98,48 @@ def test_reported_subscriptions_beyond_the_memory_limit_are_not_counted() -> Non
     assert in_script(cluster[1], "PUBSUB NUMSUB a b c") == [b"a", 1, b"b", 1, b"c", 0]
 
 
-def test_numpat_transfers_no_patterns_that_were_reported() -> None:
+def test_a_restart_ends_the_counts_of_a_node_and_it_gets_the_others_at_once() -> None:
     cluster = three_nodes()
-    for node_id in 1, 2, 3:
-        cluster[node_id].connect().ask(f"PSUBSCRIBE news* news{node_id}* gone*", "PUNSUBSCRIBE gone*")
-    client = cluster[1].connect_standalone()
-    client.send("PUBSUB NUMPAT")
-    frames = []
-    for _ in range(4):
-        cluster.iterate()
-        frames += cluster.published
-        cluster.deliver()
-    assert client.ask() == [4]
-    assert len(frames) == 4
-    assert "news" not in repr(frames)
+    for node_id in 2, 3:
+        cluster[node_id].connect().ask(f"SUBSCRIBE c{node_id}")
+    cluster.restart(3)
+    cluster.run(300)
+    for node in cluster.nodes.values():
+        assert in_script(node, "PUBSUB CHANNELS", "EVAL_RO") == [b"c2"]
 
 
-def test_numpat_is_exact_although_reports_were_lost() -> None:
+def test_pubsub_runs_at_the_leader_also_in_a_transaction() -> None:
     cluster = three_nodes()
-    cluster[1].connect().ask("PSUBSCRIBE a* b*")
-    cluster[2].connect().ask("PSUBSCRIBE b* c*")
-    subscriber = cluster[3].connect()
-    subscriber.ask("PSUBSCRIBE d* e*")
-    subscriber.send("PUNSUBSCRIBE d* e*", "PSUBSCRIBE c* f*")
+    cluster.cut.add((3, 2))
+    cluster[3].ask("SUBSCRIBE c")
+    replies = cluster[2].connect_standalone().ask("PUBSUB NUMSUB c", "MULTI", "PUBSUB NUMSUB c", "EXEC")
+    assert replies == [[b"c", 1], b"OK", b"QUEUED", [[b"c", 1]]]
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_counts_end_after_ten_silent_seconds_unless_the_peer_is_busy(is_busy: bool) -> None:
+    cluster = three_nodes()
+    cluster[3].ask("SUBSCRIBE c")
+    cluster[3].is_stopped = True
+    counts = []
+    for _ in range(12):
+        cluster.run(10)
+        if is_busy:
+            cluster[1].group.on_messages([Busy(cluster[1].core.current_term, 3, 1)])
+        cluster[1].server.on_second()
+        counts += cluster[1].ask("PUBLISH c m")
+    assert counts == [1] * 10 + [is_busy] * 2
+
+
+def test_counts_do_not_dip_while_a_peer_starts_over() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect()
+    client.ask("SUBSCRIBE " + " ".join(map(str, range(200))))
+    client.send("UNSUBSCRIBE 0")
     cluster.iterate()
-    cluster.published = []
-    assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are stale"
-    assert cluster[1].connect_standalone().ask("PUBSUB NUMPAT") == [4]
-
-
-def test_numpat_counts_a_pattern_that_has_just_moved_to_another_node() -> None:
-    cluster = three_nodes()
-    old = cluster[2].connect()
-    new = cluster[3].connect()
-    client = cluster[1].connect_standalone()
-    old.ask("PSUBSCRIBE a*")
-    new.send("PSUBSCRIBE a*")
-    old.send("PSUBSCRIBE b*", "PUNSUBSCRIBE a*")
-    cluster.iterate()
-    cluster.iterate()  # the reports are still in the network
-    assert client.ask("PUBSUB NUMPAT") == [2]
+    cluster.published.clear()  # as in a redial
+    cluster[2].server.on_second()
+    reported = cluster[1].server.reported_subscriptions.topics[0]
+    while cluster.deliver():
+        assert len(reported) >= 199
+    assert (len(reported), client.replies()) == (199, [[b"unsubscribe", b"0", 199]])

@@ -17,71 +17,183 @@ from tests.support.wire import Request, error_prefix
 
 def subscriber(node: Node, *requests: str) -> Client:
     client = node.connect_standalone()
-    client.send(*requests or ["SUBSCRIBE c"])
-    client.take()
+    client.ask(*requests or ["SUBSCRIBE c"])
     return client
-
-
-def without_leader() -> Cluster:
-    """Return a cluster that lost its leader. A cluster that never had one would not have the ACL users."""
-    cluster = three_nodes()
-    for node_id in cluster.nodes:
-        cluster.isolate(node_id)
-    cluster.run_until(lambda: cluster.leader is None)
-    cluster.heal()
-    return cluster
 
 
 def texts(client: Client) -> list[bytes]:
     return [message[-1] for message in client.replies()]
 
 
-def test_messages_of_each_publisher_reach_all_nodes_in_order_without_a_leader() -> None:
-    cluster = without_leader()
-    clients = [subscriber(node) for node in cluster.nodes.values()]
-    first, second = cluster[1].connect_standalone(), cluster[2].connect()
-    first.send(*(f"PUBLISH c a{number}" for number in range(600)))
-    second.send(*(f"PUBLISH c b{number}" for number in range(600)))
-    cluster.settle()
-    assert cluster.leader is None
-    assert (first.replies(), second.replies()) == ([3] * 600, [1] * 600)
-    for client in clients:
-        expected = [b"%c%d" % (letter, number) for letter in b"ab" for number in range(600)]
-        assert sorted(texts(client), key=lambda text: text[0]) == expected
-
-
-def test_pipeline_takes_one_frame_per_peer_and_one_write() -> None:
-    cluster = without_leader()
-    client = cluster[1].connect_standalone()
-    client.send(*["PUBLISH c m"] * 200)
-    cluster.iterate()
-    assert len(cluster.published) == 2
-    cluster.settle()
-    assert (client.replies(), client.socket.writes_count) == ([0] * 200, 1)
-
-
-def test_cut_link_loses_messages_and_counts_them() -> None:
-    cluster = without_leader()
-    near, far, client = subscriber(cluster[2]), subscriber(cluster[3]), cluster[1].connect_standalone()
-    cluster.isolate(3)
-    for text in "ab":
-        client.send(f"PUBLISH c {text}")
-        cluster.settle()
-        cluster.heal()
-    assert (client.replies(), texts(near), texts(far)) == ([1, 2], [b"a", b"b"], [b"b"])
-    assert b"pubsub_dropped_messages:1\r" in cluster[1].ask("INFO stats")[0]
-
-
-def test_unresponsive_peer_delays_one_reply_and_counts_again_when_it_is_back() -> None:
+def test_all_nodes_deliver_the_messages_of_all_publishers_in_commit_order() -> None:
     cluster = three_nodes()
-    subscriber(cluster[3])
-    client = cluster[1].connect_standalone()
-    for is_stopped, wait_ms, replies in (True, 0, []), (True, 250, [0, 0]), (True, 0, [0]), (False, 250, [1]):
-        cluster[3].is_stopped = is_stopped
-        cluster.run(wait_ms)
-        client.send("PUBLISH c m")
-        cluster.settle()
-        assert client.replies() == replies
+    clients = [subscriber(node) for node in cluster.nodes.values()]
+    for _ in range(5):
+        for node in cluster.nodes.values():
+            node.connect_standalone().send("EVAL redis.call('PUBLISH','c',redis.call('INCR','n')) 0")
+    cluster.settle()  # without a tick, so the leader must announce the commit
+    assert list(map(texts, clients)) == [[b"%d" % number for number in range(1, 16)]] * 3
+
+
+@pytest.mark.parametrize("prefix", ["", "S"])
+def test_the_cluster_port_of_a_follower_forwards_messages(prefix: str) -> None:
+    cluster = three_nodes()
+    client = subscriber(cluster[3], f"{prefix}SUBSCRIBE c")
+    publish = f"{prefix}PUBLISH c m"
+    assert cluster[2].ask(publish, publish, "MULTI", publish, "EXEC") == [1, 1, b"OK", b"QUEUED", [1]]
+    assert texts(client) == [b"m"] * 3
+
+
+def test_a_pipeline_checks_the_permission_for_each_channel() -> None:
+    node = single_node()
+    node.ask("ACL SETUSER app on nopass +@all ~* &c")
+    replies = node.connect_standalone().ask(
+        "AUTH app x", "PUBLISH c m", "PUBLISH d m", "ONCE k 1 PUBLISH d m"
+    )
+    assert list(map(error_prefix, replies)) == ["", "", "NOPERM", "ERR"]
+
+
+def test_a_rolled_back_request_publishes_nothing() -> None:
+    node = single_node(command_bytes_max=100_000)
+    client, sender = subscriber(node), node.connect_standalone()
+    script = "EVAL redis.call('PUBLISH','c','m');redis.call('SET','k',string.rep('x',200000)) 0"
+    replies = sender.ask(script, "MULTI", "PUBLISH c m", script, "EXEC", "PUBLISH c last")
+    assert [error_prefix(replies[0]), error_prefix(replies[4]), *texts(client)] == ["ERR", "ERR", b"last"]
+
+
+def test_publishing_is_allowed_at_maxmemory_and_does_not_lift_it_for_a_script() -> None:
+    node = single_node()
+    script = "EVAL redis.call('PUBLISH','c','m');redis.call('SET','b',1) 0"
+    _, _, count, refusal = node.connect_standalone().ask(
+        "SET a 1", "CONFIG SET maxmemory 1", "PUBLISH c m", script
+    )
+    assert (count, error_prefix(refusal)) == (0, "OOM")
+
+
+# -- gaps ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("node_id", [1, 3])
+def test_a_subscriber_gets_the_messages_that_were_published_during_a_partition(node_id: int) -> None:
+    cluster = three_nodes()
+    client, sender = subscriber(cluster[node_id]), cluster[2].connect_standalone()
+    cluster.isolate(node_id)
+    sender.send("PUBLISH c a")
+    cluster.run(2000)
+    cluster.heal()
+    sender.send("PUBLISH c b")
+    cluster.run(500)
+    assert (sender.replies(), texts(client)) == ([1, 1], [b"a", b"b"])
+
+
+def test_an_unavailable_node_closes_and_rejects_subscribers_on_both_ports() -> None:
+    node = three_nodes(leader_wait_ms=300, with_sentinel=True)[2]
+    clients = [node.connect(), node.connect_standalone()]
+    for client in clients:
+        client.ask("SUBSCRIBE c")
+    node.cluster.isolate(2)
+    node.cluster.run_until(lambda: all(client.is_closed for client in clients))
+    refusals = node.ask("SUBSCRIBE c") + node.connect_standalone().ask("SUBSCRIBE c", "PUBLISH c m")
+    assert list(map(error_prefix, refusals)) == ["CLUSTERDOWN", "LOADING", "LOADING"]
+    assert node.connect_sentinel().ask("SUBSCRIBE +switch-master") == [[b"subscribe", b"+switch-master", 1]]
+
+
+def test_a_pattern_that_takes_too_long_disconnects_only_its_subscriber() -> None:
+    node = single_node()
+    costly, simple = subscriber(node, f"PSUBSCRIBE *{'a' * 100}"), subscriber(node, "PSUBSCRIBE *")
+    node.ask([b"PUBLISH", b"a" * (1 << 20), b"m"])
+    assert (costly.is_closed, texts(simple)) == (True, [b"m"])
+
+
+def test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages() -> None:
+    node = single_node(in_flight_bytes_max=4 << 20)
+    flooded = [subscriber(node), subscriber(node, "PSUBSCRIBE c*")]
+    other = subscriber(node, "PSUBSCRIBE o*")
+    node.server.pubsub.deliver([(False, b"c", b"m")] * 15_000)
+    node.server.pubsub.deliver([(False, b"other", b"m")])
+    node.cluster.settle()
+    assert ([client.is_closed for client in flooded], texts(other)) == ([True, True], [b"m"])
+
+
+# -- confirmations ------------------------------------------------------------------------------
+
+
+def without_receipts(cluster: Cluster) -> None:
+    """Lose the leader's receipts for subscriber reports, but none of its Raft messages."""
+    cluster[1].links.send_pubsub = lambda _to, _body: True
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_a_subscription_takes_effect_before_the_leader_counts_it(is_transaction: bool) -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    without_receipts(cluster)
+    client.send(*["MULTI", "SUBSCRIBE a b", "EXEC"] if is_transaction else ["SUBSCRIBE a", "SUBSCRIBE b"])
+    cluster[1].ask("PUBLISH a 1", "PUBLISH b 2")
+    cluster.run(50)
+    assert b"subscribe" not in client.take()
+    del cluster[1].links.send_pubsub
+    cluster.run_seconds(1)
+    cluster.run(20)
+    assert client.replies()[1:] == [
+        [b"subscribe", b"b", 2],
+        [b"message", b"a", b"1"],
+        [b"message", b"b", b"2"],
+    ]
+
+
+def test_held_messages_count_toward_the_output_limit() -> None:
+    cluster = three_nodes(output_buffer_bytes_max=100_000)
+    without_receipts(cluster)
+    client = subscriber(cluster[2])
+    for is_closed in False, True:
+        cluster[1].ask([b"PUBLISH", b"c", bytes(60_000)])
+        assert client.is_closed is is_closed
+
+
+def test_a_confirmation_waits_for_the_request_timeout_at_most() -> None:
+    cluster = three_nodes(request_timeout_ms=500)
+    without_receipts(cluster)
+    client = subscriber(cluster[2])
+    cluster.run(600)
+    assert (client.take(), client.is_closed) == (b"", True)
+
+
+def test_a_confirmation_survives_a_failover() -> None:
+    cluster = three_nodes()
+    cluster.isolate(1)
+    clients = [subscriber(cluster[node_id], "SUBSCRIBE c", "PING") for node_id in (2, 3)]
+    cluster.run(2000)
+    assert [client.replies() for client in clients] == [[[b"subscribe", b"c", 1], [b"pong", b""]]] * 2
+
+
+# -- delivery -----------------------------------------------------------------------------------
+
+
+def test_a_backlog_delays_publishers_for_one_turn_and_no_other_writes() -> None:
+    node = single_node()
+    listener, publisher, writer = subscriber(node), node.connect(), node.connect()
+    node.clock.step_ns = 100_000
+    pubsub = node.server.pubsub
+    pubsub.deliver([(False, b"c", bytes(2000))] * 1000)
+    late = node.connect()
+    late.send("SUBSCRIBE c")
+    publisher.send("PUBLISH c first")
+    publisher.send("PUBLISH c second")
+    writer.send("SET a 1")
+    answered = []
+    while len(answered) < 3:
+        pubsub.deliver([(False, b"nobody", bytes(2000))] * 60)
+        node.tick()
+        node.cluster.iterate()
+        node.cluster.sync()
+        answered += [
+            (reply, len(listener.socket.received) > 2_000_000)
+            for reply in publisher.replies() + writer.replies()
+        ]
+    assert answered == [(2, False), (b"OK", False), (2, True)]
+    node.cluster.settle()
+    assert texts(late) == [1, b"first", b"second"]
 
 
 @pytest.mark.slow
@@ -109,15 +221,6 @@ def test_pushes_come_between_the_replies_of_a_mixed_pipeline(node_id: int) -> No
     assert len(received) - len(replies) == requests.count("PUBLISH c m")
 
 
-def test_publish_waits_for_earlier_writes() -> None:
-    cluster = three_nodes()
-    client = subscriber(cluster[1])
-    cluster.is_held = True
-    cluster[1].connect_standalone().send("PUBLISH c a", "SET k v", "PUBLISH c b")
-    cluster.settle()
-    assert texts(client) == [b"a"]
-
-
 @pytest.mark.parametrize("prefix", ["", "S"])
 @pytest.mark.parametrize(("node_id", "is_standalone"), [(1, False), (1, True), (2, True)])
 def test_messages_between_writes_share_their_commit(node_id: int, is_standalone: bool, prefix: str) -> None:
@@ -132,7 +235,7 @@ def test_messages_between_writes_share_their_commit(node_id: int, is_standalone:
     assert [each.replies() for each in (sender, *clients)] == [[]] * 4
     cluster.is_held = False
     cluster.settle()
-    assert sender.replies() == [b"OK", 3 if is_standalone else 1] * 20
+    assert sender.replies() == [b"OK", 3] * 20
     assert list(map(texts, clients)) == [[b"%d" % n for n in range(20)]] * 3
     assert cluster[1].core.last_applied - before == 1
 
@@ -181,22 +284,6 @@ def test_queued_message_is_sent_once_through_a_failover() -> None:
     assert (sender.replies(), texts(client)) == ([1, 1, 2], [b"m"])
 
 
-@pytest.mark.slow
-def test_message_of_unknown_outcome_does_not_follow_a_later_one() -> None:
-    cluster = three_nodes(request_timeout_ms=1000)
-    client = subscriber(cluster[1])
-    sender = cluster[1].connect()
-    cluster.is_held = True
-    sender.send("INCR k", "PUBLISH c first")
-    cluster.run(1500)
-    assert list(map(error_prefix, sender.replies())) == ["UNKNOWN"] * 2
-    assert sender.ask("PUBLISH c second") == [1]
-    cluster.is_held = False
-    cluster.run(3000)
-    assert cluster[1].connect_standalone().ask("GET k") == [b"1"]
-    assert texts(client) == [b"second"]
-
-
 def test_messages_between_the_committed_writes_of_a_killed_client_are_sent() -> None:
     cluster = three_nodes()
     client = subscriber(cluster[1])
@@ -214,25 +301,10 @@ def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:
     node = single_node()
     client, pubsub = node.connect(), node.server.pubsub
     client.send("CLIENT REPLY OFF", "SUBSCRIBE c")
-    assert pubsub.count_receivers(b"c", is_shard=False) == 1
-    pubsub.publish(b"c", b"m", is_shard=False)
+    pubsub.deliver([(False, b"c", b"m")])
     client.send("UNSUBSCRIBE", "PING")
     node.cluster.settle()
     assert [reply[0] for reply in client.replies()] == [b"subscribe", b"message", b"unsubscribe"]
-
-
-def test_many_deliveries_take_many_iterations_and_skip_later_subscribers() -> None:
-    node = single_node()
-    clients, publisher = [subscriber(node) for _ in range(200)], node.connect()
-    publisher.send(*["PUBLISH c m"] * 300)
-    done_count, late = len(publisher.replies()), subscriber(node)
-    assert done_count < 300
-    node.clock.step_ns = 100_000
-    node.cluster.iterate()
-    node.clock.step_ns = 0
-    assert clients[0].socket.writes_count > clients[-1].socket.writes_count
-    node.cluster.run(20)
-    assert [len(texts(each)) for each in (clients[0], clients[-1], late)] == [300, 300, 300 - done_count]
 
 
 @pytest.mark.parametrize(("size_mb", "seconds", "is_closed"), [(33, 0, True), (9, 50, False), (9, 61, True)])
@@ -258,8 +330,10 @@ def test_subscribers_have_their_own_type_and_no_idle_timeout() -> None:
 
 
 def test_closed_connection_leaves_nothing_behind() -> None:
-    node = without_leader()[1]
-    client = subscriber(node, "HELLO 3", "SUBSCRIBE c", "PSUBSCRIBE c*", "SSUBSCRIBE c", "PUBLISH c m")
+    node = three_nodes()[2]
+    client = subscriber(node, "HELLO 3", "SUBSCRIBE c", "PUBLISH c m")
+    node.cluster.is_held = True
+    client.ask("PSUBSCRIBE c*", "SSUBSCRIBE c")
     connection = weakref.ref(client.connection)
     gc.disable()
     try:
@@ -270,31 +344,30 @@ def test_closed_connection_leaves_nothing_behind() -> None:
     finally:
         gc.enable()
     unused = Subscriptions(128 << 20)
-    unused.listen(node.server.pubsub.peers.on_change)
+    unused.listen(node.server.peer_subscribers._on_change)
+    assert not node.clients.context.confirmations.needs_ticks
     assert vars(node.server.pubsub.subscriptions) == vars(unused) | {"seq": 3}
 
 
 @pytest.mark.slow
 def test_requests_beyond_the_limits_are_rejected() -> None:
-    node, names = single_node(), [b"%d" % number for number in range(16385)]
+    node, names = single_node(), [b"%d" % number for number in range(2000)]
     replies = node.ask(
         [b"SUBSCRIBE", b"c", bytes(4097)],
-        [b"PUBSUB", b"NUMSUB", *names],
-        [b"PSUBSCRIBE", *(b"*" + name for name in names[:2000])],
+        [b"PSUBSCRIBE", *(b"*" + name for name in names)],
         [b"PUBLISH", b"c", bytes(16 << 20)],
         [b"PUBSUB", b"CHANNELS", bytes(4097)],
         "SSUBSCRIBE a b",
     )
-    assert list(map(error_prefix, replies)) == ["ERR"] * 5 + ["CROSSSLOT"]
-    subscriber(node, f"PSUBSCRIBE *{'a' * 100} *")
-    assert node.ask([b"PUBLISH", b"a" * (1 << 20), b"m"]) == [1]
-    assert node.server.pubsub.dropped_count == 1
+    assert list(map(error_prefix, replies)) == ["ERR"] * 4 + ["CROSSSLOT"]
 
 
-@pytest.mark.parametrize("frame", [None, [3], [1, 0, [[0, 0, [b"c"]]]], [1, 0, [[9, 0, []]]]])
+@pytest.mark.parametrize(
+    "frame", [None, [3], [4, 0, True, True, [[0, b"c", -1]]], [4, 0, True, True, [[9, b"c", 1]]]]
+)
 def test_invalid_frame_is_a_protocol_error(frame: object) -> None:
     with pytest.raises(ProtocolError):
-        Cluster(1)[1].server.pubsub.on_frame(2, msgspec.msgpack.encode(frame))
+        Cluster(1)[1].server.on_peer_frame(2, msgspec.msgpack.encode(frame))
 
 
 def test_subscribers_share_the_memory_of_a_long_message() -> None:
@@ -316,14 +389,14 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
     subscriptions, counts = node.server.pubsub.subscriptions, [0]
     find = subscriptions.find
 
-    def slow_find(kind: TopicKind, channel: bytes) -> tuple[list[Topic], bool]:
+    def slow_find(kind: TopicKind, channel: bytes) -> tuple[list[Topic], list[Topic]]:
         node.clock.ns += 1_000_000
         counts[-1] += 1
         node.loop.call_soon(lambda: counts.append(0))
         return find(kind, channel)
 
     subscriptions.find = slow_find  # type: ignore[method-assign]  # as with many patterns
-    node.server.scripts.count_receivers = lambda *_, **__: 0
+    subscriptions.count_receivers = lambda *_: 0
     requests: list[Request] = [
         [b"EVAL", b"for i = 0, 99 do redis.call('publish', 'c', i) end", b"0"],
         "PUBLISH c 100",
@@ -332,39 +405,3 @@ def test_messages_of_a_script_are_published_in_slices_and_in_order(is_transactio
     node.cluster.run(50)
     assert texts(listener) == [b"%d" % number for number in range(101)]
     assert max(counts) < 20
-
-
-def test_messages_that_wait_for_the_reply_of_exec_are_limited() -> None:
-    node = single_node()
-    client, pubsub = node.connect_standalone(), node.server.pubsub
-    push_buffer = pubsub.push_buffers[max(pubsub.push_buffers)]
-    with pubsub.holding(push_buffer.session.client_id):
-        client.send(*(f"PSUBSCRIBE [c{number}]" for number in range(40)))
-        pubsub.publish(b"c", bytes(1 << 20), is_shard=False)
-        node.cluster.settle()
-        assert (len(push_buffer.pushes), pubsub.dropped_count) == (31, 9)
-
-
-def test_a_publisher_of_long_messages_waits_for_its_replies() -> None:
-    """Otherwise one pipeline would fill the queues, which then drop messages."""
-    cluster = three_nodes()
-    listener, publisher = subscriber(cluster[2]), cluster[1].connect_standalone()
-    cluster.is_held = True
-    publisher.send(*[[b"PUBLISH", b"c", bytes(400_000)]] * 8)
-    cluster.settle()
-    assert publisher.connection.replies.pending == 3
-    cluster.heal()
-    cluster.run(200)
-    assert publisher.replies() == [1] * 8
-    assert len(texts(listener)) == 8
-
-
-@pytest.mark.slow
-def test_busy_publisher_does_not_starve_another() -> None:
-    node = single_node()
-    listener, busy, other = subscriber(node), node.connect(), node.connect()
-    subscriber(node, *(f"PSUBSCRIBE [c{number}]" for number in range(100)))
-    busy.send(*["PUBLISH c busy"] * 1200)
-    other.send("PUBLISH c other")
-    node.cluster.run(100)
-    assert texts(listener).index(b"other") < 700

@@ -218,9 +218,12 @@ def test_messages_of_transactions_and_scripts_reach_other_nodes_once() -> None:
     assert [message for _, _, message in subscriber.replies()] == [b"x", b"y", b"z"]
 
 
-def test_messages_follow_the_transaction_that_subscribes() -> None:
-    replies = three_nodes()[2].connect_standalone().ask("MULTI", "SUBSCRIBE c", "PUBLISH c x", "EXEC")
-    assert replies[3:] == [[[b"subscribe", b"c", 1], 1], [b"message", b"c", b"x"]]
+def test_a_subscription_in_a_transaction_takes_effect_after_its_messages() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.send("MULTI", "SUBSCRIBE c", "PUBLISH c x", "EXEC")
+    cluster.run(20)
+    assert client.replies()[3:] == [[[b"subscribe", b"c", 1], 0]]
 
 
 @pytest.mark.parametrize("write", ["SET 0 x", "SWAPDB 0 1"])

@@ -151,7 +151,8 @@ def test_an_undone_script_publishes_nothing() -> None:
     for args in script(publish, b"1", b"kept"), script(publish, b"100000", b"lost"):
         replica.executor.execute(SubBatch(0, [args]), answer)
     assert answer.replies == [None, TOO_LARGE]
-    assert [each.message for each in answer.side_effects] == [b"kept"]
+    changes, _ = replica.executor.end_entry(replica.next_id())
+    assert changes.events == [(False, b"c", b"kept")]
 
 
 @pytest.mark.parametrize(("reply_mb", "fits"), [(1, False), (12, True)])

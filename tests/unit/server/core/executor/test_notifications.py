@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.server.core.clients import pubsub
 from raftkv.server.core.commands.connection.config import STORE_SETTINGS
 from raftkv.server.core.commands.specs import command
+from raftkv.server.core.executor.interfaces import NodeHooks
 from raftkv.server.core.executor.runner import TOO_LARGE
+from raftkv.server.core.keyspace.events import Message
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
 from tests.support.executor import Replica, transaction
 
@@ -83,7 +84,6 @@ def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_empti
     cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
     cluster.run(100)
     assert [received(client) for client in clients] == [[b"set", b"set"]] * 3
-    assert not cluster[3].executor.is_observed
 
 
 def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
@@ -147,12 +147,12 @@ def test_events_count_towards_the_limit_of_a_write() -> None:
 
 
 def test_a_follower_reports_the_events_of_all_keys_in_order() -> None:
-    leader, follower, sent = Replica(), Replica(), list[list[bytes]]()
-    follower.executor.on_events = sent.extend
+    leader, follower, sent = Replica(), Replica(), list[Message]()
+    follower.executor.hooks = NodeHooks(has_subscribers=lambda: True, deliver=sent.extend)
     words = [b"%d" % number for number in range(4000)]
     leader.apply([STORE_SETTINGS, b"notify-keyspace-events", b"E$"], [b"MSET", *words])
     follower.follow(leader)
-    assert [key for _, key in sent] == words[::2]
+    assert [key for _, _, key in sent] == words[::2]
 
 
 def test_a_transaction_reports_its_commands_in_order() -> None:
@@ -163,7 +163,9 @@ def test_a_transaction_reports_its_commands_in_order() -> None:
 
 
 @pytest.mark.parametrize(("old", "new", "expected"), [("g", "KA", [b"incrby"]), ("KA", "g", [])])
-def test_a_snapshot_brings_the_setting_but_no_events(old: str, new: str, expected: list[bytes]) -> None:
+def test_a_snapshot_brings_the_setting_and_closes_subscribers(
+    old: str, new: str, expected: list[bytes]
+) -> None:
     cluster = three_nodes(log_cache_bytes_max=0)
     client = subscribed(cluster[2], old)
     cluster.isolate(2)
@@ -172,55 +174,8 @@ def test_a_snapshot_brings_the_setting_but_no_events(old: str, new: str, expecte
     cluster[1].disk.compact(cluster[1].core.last_applied)
     cluster.heal()
     cluster.run(1000)
+    assert (received(client), client.is_closed) == ([], True)
+    client = cluster[2].connect_standalone()
+    client.ask("PSUBSCRIBE *")
     assert cluster[2].connect_standalone().ask("INCR a") == [3]
     assert received(client) == expected
-
-
-def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    client = subscribed(node := single_node())
-    monkeypatch.setattr(pubsub, "_QUEUE_BYTES_MAX", 100_000)
-    with monkeypatch.context() as patch:
-        patch.setattr(pubsub, "_SLICE_NS", 0)
-        for text in (b"1", b"2", b"3"):
-            node.executor.on_events([[bytes(60_000), text]])
-    assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
-    node.ask("SET a 1")
-    assert received(client) == [b"1", b"2", b"set"]
-
-
-@pytest.mark.parametrize("is_script", [False, True])
-def test_a_message_waits_for_queued_events_until_they_are_late(
-    monkeypatch: pytest.MonkeyPatch, is_script: bool
-) -> None:
-    """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
-    monkeypatch.setattr(pubsub, "_ROUND_COST", 2)  # few events per iteration
-    client = subscribed(node := single_node())
-    node.executor.on_events([[b"key", b"set"]] * 1000)
-    if is_script:
-        node.executor.on_publication(b"news", b"hello", is_shard=False)
-    else:
-        node.connect().send("PUBLISH news hello")
-    texts: list[bytes] = []
-    for ticks, has_arrived in (95, False), (10, True):
-        for _ in range(ticks):
-            node.tick()
-            node.cluster.iterate()
-        texts += received(client)
-        assert (b"hello" in texts) is has_arrived
-    node.cluster.settle()
-    texts += received(client)
-    assert (len(texts), texts[-1]) == (1001, b"set")
-
-
-def test_script_messages_are_interleaved_with_late_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A script that published without pause kept all events back for 49 s."""
-    client = subscribed(node := single_node())
-    with monkeypatch.context() as patch:
-        patch.setattr(pubsub, "_SLICE_NS", 0)  # everything stays queued
-        node.executor.on_events([[b"key", b"set"]] * 3)
-        for _ in range(3):
-            node.executor.on_publication(b"news", b"hello", is_shard=False)
-        for _ in range(101):
-            node.tick()
-    node.cluster.settle()
-    assert received(client) == [b"hello", b"set"] * 3

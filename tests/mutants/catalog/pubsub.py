@@ -1,0 +1,49 @@
+"""Bugs that let a subscriber miss a message silently, or disappear from the counts."""
+
+from __future__ import annotations
+
+from raftkv.server.core.clients.peer_subscribers import Confirmations, PeerSubscribers
+from raftkv.server.core.clients.pubsub import PubSub
+from tests.mutants.mutant import Mutant, edited, returning
+
+_PUBSUB = "unit/server/core/clients/test_pubsub.py"
+_COUNTS = "unit/server/core/clients/test_peer_subscribers.py"
+
+MUTANTS = (
+    Mutant(
+        "subscribers_stay_after_a_snapshot",
+        returning(PubSub, "on_snapshot", None),
+        killed_by="simulation/nodes/test_pubsub.py::test_a_snapshot_leaves_no_silent_gap",
+    ),
+    Mutant(
+        "subscribers_stay_after_an_overflow",
+        edited(PubSub._make_space, "self._disconnect(topics,", "self._disconnect([],"),
+        killed_by=f"{_PUBSUB}::test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages",
+    ),
+    Mutant(
+        "subscribers_of_skipped_patterns_stay",
+        edited(PubSub._begin_delivery, "if skipped:", "if False:"),
+        killed_by=f"{_PUBSUB}::test_a_pattern_that_takes_too_long_disconnects_only_its_subscriber",
+    ),
+    Mutant(
+        "subscribers_of_a_returned_slot_stay",
+        returning(PubSub, "on_slots_returned", None),
+        killed_by="unit/server/sharding/test_pubsub.py"
+        "::test_a_lagging_node_ends_the_subscriptions_of_a_slot_that_left_and_came_back",
+    ),
+    Mutant(
+        "subscription_is_confirmed_before_it_counts",
+        returning(Confirmations, "maybe_delay", False),
+        killed_by=f"{_PUBSUB}::test_a_subscription_takes_effect_before_the_leader_counts_it",
+    ),
+    Mutant(
+        "counts_dip_while_a_peer_starts_over",
+        edited(PeerSubscribers.on_report, "report.is_complete and ", ""),
+        killed_by=f"{_COUNTS}::test_counts_do_not_dip_while_a_peer_starts_over",
+    ),
+    Mutant(
+        "busy_peer_counts_as_silent",
+        edited(PeerSubscribers.on_second, "1 if is_alive else ", ""),
+        killed_by=f"{_COUNTS}::test_counts_end_after_ten_silent_seconds_unless_the_peer_is_busy",
+    ),
+)
