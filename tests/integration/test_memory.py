@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import chain, islice
 from pathlib import Path
@@ -104,6 +105,27 @@ def load(node: NodeProcess, commands: Iterable[tuple[bytes, ...]], depth: int) -
         while some := list(islice(left, depth)):
             wire.send(*some)
             assert [reply for _ in some if isinstance(reply := wire.receive(), Exception)] == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("size_bytes", "count"), [(100, 400_000), (10_000, 40_000), (MB, 400)])
+def test_a_flood_of_messages_to_slow_subscribers(tmp_path: Path, size_bytes: int, count: int) -> None:
+    memory = 256 * MB
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(limited_host(name, memory)) for name in "abc"]
+        cluster = stack.enter_context(Cluster(tmp_path, hosts=hosts, settings={"memory": memory}))
+        for node in cluster.nodes:
+            node.may_be_forked = False
+        cluster.start_and_wait()
+        for node in [*cluster.nodes] * 50:
+            assert stack.enter_context(connect(node)).call("SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
+
+        messages = [(b"PUBLISH", b"news", random.randbytes(size_bytes))] * (count // 3)
+        with undisturbed(cluster), ThreadPoolExecutor(3) as pool:
+            list(pool.map(lambda node: load(node, messages, 1000), cluster.nodes))
+        peaks_mb = [node.memory_peak_bytes() // MB for node in cluster.nodes]
+        print(f"peaks {'with' if hosts[0].entry else 'without'} control groups: {peaks_mb} MB")
+        assert max(peaks_mb) < memory // MB
 
 
 @pytest.mark.release

@@ -40,6 +40,7 @@ _COMMANDS = (
     "XADD @stream MAXLEN 50 * field %",
     'JSON.SET @json $ {"text":"%","numbers":[#,#]}',
     "EVAL redis.call('rpush',KEYS[1],math.random(#),redis.call('time')[2]) 1 @list",
+    "SPUBLISH @channel %",
 )
 _RARE_COMMANDS = (
     "UNLINK @hash @zset @long",

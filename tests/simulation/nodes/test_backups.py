@@ -198,6 +198,27 @@ async def test_every_point_is_restored_exactly_after_faults(
 
 
 @scenario
+async def test_a_restore_delivers_no_archived_message(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    backup = Backup(world, monkeypatch)
+    backup.agent = backup.spawn_agent()
+    await backup.catch_up()
+    for machine in backup.group:
+        assert await machine.call("SET", "key", str(machine)) == b"OK"
+        assert await machine.call("PUBLISH", "news", "old") == 0
+    last = await backup.catch_up()
+    assert await backup.restore(await backup.finish(), str(last), last) == ""
+
+    backup.spare.start()
+    await world.write(backup.spare)
+    assert world.logged(text=f"last index {last}, applied index {last}", on=backup.spare)  # no replay
+    subscriber = await backup.spare.connect()
+    subscriber.send([("SUBSCRIBE", "news")])
+    assert await subscriber.receive(world.now + 1) == [b"subscribe", b"news", 1]
+    assert await backup.spare.call("PUBLISH", "news", "new") == 1
+    assert await subscriber.receive(world.now + 1) == [b"message", b"news", b"new"]
+
+
+@scenario
 async def test_only_the_points_in_a_gap_are_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     backup = Backup(world, monkeypatch)
     backup.agent = backup.spawn_agent()
