@@ -47,7 +47,7 @@ _OTHER_SYSTEMS: Mapping[str, tuple[str, Factory]] = {
     "waitaof": (WaitingRedis.name, WaitingRedis),
     "etcd": (Etcd.name, Etcd),
 }
-_DEFAULT_SECTIONS = ("applications", "commands", "bulk", "failover", scaling.SECTION)
+_DEFAULT_SECTIONS = ("applications", "commands", "pubsub", "bulk", "failover", scaling.SECTION)
 #: The default workloads of --compare.
 _COMPARED = ("mix", "fixed-rate", "bullmq", "set-16", "large-writes", "alone-bulk", "fixed-rate-bulk")
 #: The default workloads of the `cloud` section, by file system.

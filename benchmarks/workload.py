@@ -180,6 +180,7 @@ OPERATIONS = {
     ),
     "lpush large": Operation(lambda _: [(b"LPUSH", b"list", value(16))]),
     "xadd": Operation(lambda _: [(b"XADD", b"stream", b"*", b"field", value())]),
+    "publish": Operation(lambda _: [(b"PUBLISH", b"channel", value(100))]),
     "multi": Operation(lambda keys: _block(keys.any_small(b"block")), Keys.limiters),
     "evalsha": Operation(
         lambda keys: [(b"EVALSHA", _SCRIPT_SHA, b"1", keys.any_small(b"script"), b"3600000")], Keys.limiters
@@ -265,6 +266,11 @@ SECTIONS = {
         Workload("lpush-16", "Pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
         Workload("zadd-16", "Pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
         Workload("xadd-16", "Pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
+    ),
+    "pubsub": (
+        Workload("publish", "PUBLISH", {"publish": 1}),
+        Workload("publish-1", "PUBLISH, 1 client", {"publish": 1}, connections=1),
+        Workload("publish-16", "Pipelined PUBLISH", {"publish": 1}, pipeline=16),
     ),
     "bulk": (
         Workload(

@@ -125,6 +125,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
         "cloud-disks",
         "commands",
         "sweep",
+        "pubsub",
         "bulk",
         "failover",
         "shards",
