@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.support.driven.cluster import three_nodes
 
 
-def test_one_batch_has_an_error_an_array_and_a_pending_subscriber_count() -> None:
+def test_one_batch_has_an_error_an_array_and_a_subscriber_count() -> None:
     node = three_nodes()[1]
     client = node.connect_standalone()
     client.send("RPUSH a x", "INCR a", "LPOP a 1", "PUBLISH news hello")

@@ -97,7 +97,7 @@ class Channel(IntEnum):
     BULK = 2
     #: Snapshot transfers, which must not delay entries either.
     SNAPSHOT = 3
-    #: Published messages.
+    #: Subscriber counts and recently read keys. Published messages travel in log entries.
     PUBSUB = 4
     #: `Busy` messages. The watchdog process dials this channel.
     BUSY = 5

@@ -19,7 +19,7 @@ from raftkv.engine.storage.loader import Loader
 from raftkv.raft.types import NOBODY, ProtocolError
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.acl.users import Users
-from raftkv.server.core.clients.context import ServerContext, run_for_script
+from raftkv.server.core.clients.context import ServerContext, run_without_connection
 from raftkv.server.core.clients.errors import UNBLOCKED
 from raftkv.server.core.clients.listener import Clients
 from raftkv.server.core.clients.other_shards import OtherShards, SingleGroup
@@ -105,14 +105,14 @@ class CoreServer:
         self.subscriptions = pubsub.subscriptions
         self.reported_subscriptions = ReportedSubscriptions(settings.config.subscribed_bytes_max)
         hooks = NodeHooks(
-            has_subscribers=lambda: pubsub.subscriptions.size_bytes > 0,
+            has_subscribers=lambda: bool(pubsub.subscriptions.client_ids),
             deliver=pubsub.deliver,
             on_snapshot=pubsub.on_snapshot,
             on_slots_returned=pubsub.on_slots_returned,
             send_to_shards=features.send_to_shards,
             count_receivers=self._count_receivers,
             on_table_stored=features.on_table_stored,
-            ask_node=partial(run_for_script, self),
+            ask_node=partial(run_without_connection, self),
         )
         store = resources.disks.kv_store
         loader = self.loader = Loader(store, settings, resources.loop, clock.now_ns)

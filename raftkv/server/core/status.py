@@ -70,7 +70,7 @@ class Counters:
     expired_subkeys: int = 0
     #: Rows that were read from disk ahead of their commands; see `Loader.loaded_count`.
     prefetched_rows: int = 0
-    #: Pub/sub messages that were not sent to a peer, or not delivered on this node.
+    #: Pub/sub messages that were not sent to a node of another shard, or whose subscribers were disconnected.
     dropped_messages: int = 0
     #: Number of error replies by prefix (redis INFO errorstats).
     errors: Counter[str] = field(default_factory=Counter)

@@ -336,7 +336,7 @@ class ScriptRunner:
         is_out_of_memory = self._denies_oom and spec.route is WRITE
         refusal = self.checks.refusal(spec, args, keyspace.db, is_out_of_memory=is_out_of_memory)
         if refusal is None:
-            if "write" in spec.flags:
+            if "write" in spec.flags:  # PUBLISH must not lift the maxmemory check
                 self._denies_oom = False
         elif refusal is NO_SPACE:
             keyspace.opened.close_all()

@@ -17,7 +17,7 @@ MUTANTS = (
     ),
     Mutant(
         "subscribers_stay_after_an_overflow",
-        edited(PubSub._make_space, "self._disconnect(topics,", "self._disconnect([],"),
+        edited(PubSub._make_space, "self.disconnect(client_ids,", "self.disconnect(set(),"),
         killed_by=f"{_PUBSUB}::test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages",
     ),
     Mutant(

@@ -9,7 +9,7 @@ batch is handled depends on whether earlier replies are still pending:
     a write            is queued for the leader             is queued for the leader
     a read             runs once leadership is confirmed,   is queued too if more requests follow, up to
                        usually in the same loop iteration   64 reads; else it waits for all replies
-    SUBSCRIBE          runs immediately                     waits for all replies but confirmations
+    SUBSCRIBE          runs immediately                     waits, unless only confirmations are pending
     a local command    runs immediately                     waits for all replies
     a compound one     see `compound`: MULTI, WATCH and EXEC, scripts, blocking pops and PUBLISH
     an invalid one     is answered with an error            is answered with an error
@@ -614,7 +614,7 @@ class Client:
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         def error_for(args: list[bytes]) -> Error:
             spec = self._context.table.find(args)
-            is_read = spec is not None and spec.route in (READ, LOCAL)
+            is_read = spec is not None and spec.route in (READ, LOCAL)  # LOCAL: PUBSUB
             return self._router.refusal_of(args) if is_read else errors.UNKNOWN
 
         self.resolve(first_seq, list(map(error_for, commands)), has_run=False)
@@ -663,17 +663,17 @@ class Client:
     # -- local commands ---------------------------------------------------------------------
 
     def _run_local(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Run a command that does not go through Raft, such as PING, unless it has to wait first.
+        """Run a LOCAL command, such as PING, unless it has to wait first. PUBSUB may go to the leader.
 
         Return (1 if the command started or else 0, what the client must wait for or None).
         """
         session = self.session
         replies = self.replies
         needs_catch_up = "needs_catch_up" in spec.traits
-        is_subscription = "pubsub" in spec.flags and "while_subscribed" in spec.traits
+        changes_subscriptions = "pubsub" in spec.flags and "while_subscribed" in spec.traits
         push_buffer = self._context.pubsub.push_buffers[session.client_id]
         if replies.pending and not (
-            is_subscription and self._context.confirmations.are_all_pending(push_buffer)
+            changes_subscriptions and self._context.confirmations.awaits_only_confirmations(push_buffer)
         ):
             return 0, FOR_REPLIES
         if "counts_subscribers" in spec.traits and session.is_standalone:
@@ -694,7 +694,7 @@ class Client:
         if isinstance(outcome, Sliced):
             self._context.callbacks.run_sliced(outcome, self, replies.reserve(1))
             return 1, FOR_REPLIES
-        if is_subscription and isinstance(outcome, Encoded):
+        if changes_subscriptions and isinstance(outcome, Encoded):
             self._confirm(push_buffer, args, outcome.data)
         elif isinstance(outcome, Error) and unserved_slot(outcome) is not None:
             return 1, self._task.start(_ending_with(outcome), ())  # a task turns it into MOVED

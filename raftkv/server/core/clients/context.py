@@ -58,7 +58,7 @@ _TIME_SLICE_NS: Final = 20_000_000
 _MONITORS_MAX: Final = 16
 
 
-def run_for_script(
+def run_without_connection(
     node: NodeView, spec: CommandSpec, args: list[bytes], user: User, is_standalone: bool
 ) -> Reply:
     """Return the reply to a script's node-local command, such as INFO, or to a forwarded PUBSUB.

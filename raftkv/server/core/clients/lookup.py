@@ -156,8 +156,8 @@ class Lookup:
     def _unless_refused(self, spec: CommandSpec) -> CommandSpec:
         """Return `spec`. While the node is unavailable, raise -LOADING for PING and data commands instead.
 
-        Other commands are allowed, because operators need them during an outage. On a retired connection,
-        data commands raise an error that closes it.
+        Pub/sub is refused too. Other commands are allowed, because operators need them during an outage. On a
+        retired connection, data commands raise an error that closes it.
         """
         needs_data = spec.route is not LOCAL or not spec.traits.isdisjoint(_NEEDS_CLUSTER)
         if self._session.connection.is_loading and needs_data:

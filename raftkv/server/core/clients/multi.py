@@ -184,7 +184,7 @@ class Multi:
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
         if not (self._session.is_standalone or queued.slots) and _has_trait(queued, "publishes"):
-            return False  # a follower forwards it instead of redirecting the client
+            return False  # a follower must forward it, but `Router.write` would answer MOVED
         # Later requests must wait for an ACL change, because it may affect this client.
         return not any(spec.route is LOCAL or "changes_users" in spec.traits for spec, _ in queued.requests)
 
@@ -257,7 +257,7 @@ class Multi:
             reply = await self._add_local_replies(queued, replies)
             if subscribes:
                 await self._wait_until(self._context.confirmations.counted_condition())
-            if _has_trait(queued, "publishes") and (is_over := self._context.pubsub.backlog_end()):
+            if _has_trait(queued, "publishes") and (is_over := self._context.pubsub.backlog_condition()):
                 await self._wait_until(is_over)
             return reply
         finally:

@@ -155,7 +155,8 @@ class PeerSubscribers:
             (kind, name), _ = sent.unreported.popitem(last=False)
             counts.append((kind, name, self._own.count_subscribers(kind, name)))
             size_bytes += subscription_bytes(kind, name)
-        sent.sent_version = next(iter(sent.unreported.values()), self.version + 1) - 1
+        oldest_unreported = next(iter(sent.unreported.values()), self.version + 1)
+        sent.sent_version = oldest_unreported - 1  # after starting over, -1 until all names are sent
         sent.seq += 1
         sent.changes_seq = sent.seq
         sent.awaits_receipt = True
@@ -220,7 +221,7 @@ class PeerSubscribers:
         """Expire the subscriber counts of silent peers, and schedule empty reports as heartbeats."""
         last_contact_ns = self._group.transitions.last_contact_ns
         for peer, received in list(self._received.items()):
-            is_alive = last_contact_ns.get(peer, 0) > self._second_ns
+            is_alive = last_contact_ns.get(peer, 0) > self._second_ns  # up to a second ago
             received.silent_seconds = 1 if is_alive else received.silent_seconds + 1
             if received.silent_seconds > _SILENT_SECONDS_MAX:
                 del self._received[peer]
@@ -229,7 +230,7 @@ class PeerSubscribers:
         for peer, sent in list(self._sent.items()):
             if peer not in self._links.peer_ids:
                 del self._sent[peer]
-            elif self._own.size_bytes or sent.awaits_receipt:
+            elif self._own.client_ids or sent.awaits_receipt:
                 sent.needs_probe = True
         self.on_tick()
 
@@ -254,7 +255,7 @@ class Confirmations:
     def needs_ticks(self) -> bool:
         return bool(self._waiting)
 
-    def are_all_pending(self, push_buffer: PushBuffer) -> bool:
+    def awaits_only_confirmations(self, push_buffer: PushBuffer) -> bool:
         """True if the client waits only for confirmations, so its next subscription can start immediately."""
         replies = push_buffer.replies
         return len(push_buffer.held) == replies.pending + len(replies.answers)
@@ -310,4 +311,5 @@ class Confirmations:
                 del self._waiting[client_id]
             push_buffer = self._pubsub.push_buffers[client_id]
             push_buffer.send(push_buffer.end_holds(count))
+            # CLIENT REPLY cannot suppress pushes. Empty replies take the confirmations' sequence numbers.
             push_buffer.resolve(push_buffer.replies.first_pending_seq, [Encoded(b"")] * count)

@@ -1,8 +1,8 @@
 """Delivers the messages and keyspace events of applied log entries to this node's subscribers.
 
 PUBLISH is a write whose message travels in the log entry, so all nodes see the same messages in commit order.
-Applying an entry only queues them. In time slices, they are then copied to each subscriber's `PushBuffer`,
-which batches socket writes. Subscribers therefore never hold up the log.
+Applying an entry queues them. They are copied to each subscriber's `PushBuffer`, which batches socket writes.
+This takes at most one time slice per event loop iteration, so subscribers never hold up the log.
 
 Invariant: a subscriber that would miss a message is disconnected before it gets a later one. That happens if
 the node installs a snapshot, the queue overflows, or a pattern takes too long to match.
@@ -43,8 +43,9 @@ _SLICE_NS: Final = 5_000_000
 #: Work limit for one round of deliveries, after which all push buffers are flushed. A message costs 1 per
 #: subscriber, and 1 per 256 bytes.
 _ROUND_COST: Final = 20_000
-#: Size of the delivery queue above which this node's publishers wait, and above which messages are dropped.
+#: Size of the delivery queue above which this node's publishers wait.
 _BACKLOG_BYTES: Final = 1 << 20
+#: Size of the delivery queue above which messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
 #: Memory overhead per queued message or delayed confirmation.
 _OVERHEAD_BYTES: Final = 256
@@ -194,7 +195,7 @@ class PubSub:
         self._unflushed.append(push_buffer)
         self._schedule()
 
-    def backlog_end(self) -> Callable[[], bool] | None:
+    def backlog_condition(self) -> Callable[[], bool] | None:
         """Return the condition that a publisher must wait for while deliveries are backed up, else None.
 
         It waits only for the messages that are queued now, so other publishers cannot starve it.
@@ -229,9 +230,8 @@ class PubSub:
         The receivers of tracking invalidations can stay, because a snapshot invalidates their whole cache.
         """
         topics = chain.from_iterable(each.values() for each in self.subscriptions.topics)
-        self._disconnect(
-            [each for each in topics if each.name != INVALIDATIONS], "the node installed a snapshot"
-        )
+        affected = [each for each in topics if (each.kind, each.name) != (CHANNEL, INVALIDATIONS)]
+        self.disconnect(_receivers(affected, self.subscriptions.seq), "the node installed a snapshot")
 
     def _make_space(self) -> None:
         """Drop the oldest messages until the queue is within its limit, and disconnect their subscribers.
@@ -240,13 +240,11 @@ class PubSub:
         anybody. There is no time to match patterns, so only their literal prefixes are compared.
         """
         while self._queue_bytes > self._queue_bytes_max:
-            _, (is_shard, channel, _) = self._pop()
-            if topics := self.subscriptions.find_candidates(SHARD if is_shard else CHANNEL, channel):
+            seq, (is_shard, channel, _) = self._pop()
+            topics = self.subscriptions.find_candidates(SHARD if is_shard else CHANNEL, channel)
+            if client_ids := _receivers(topics, seq):
                 self.dropped_count += 1
-                self._disconnect(topics, "the delivery queue is full")
-
-    def _disconnect(self, topics: Iterable[Topic], reason: str) -> None:
-        self.disconnect({client_id for topic in topics for client_id in topic.subscribers}, reason)
+                self.disconnect(client_ids, "the delivery queue is full")
 
     def disconnect(self, client_ids: set[int], reason: str) -> None:
         """Close the connections of these subscribers immediately, and log `reason`."""
@@ -264,7 +262,7 @@ class PubSub:
 
     def deliver(self, messages: list[Message]) -> None:
         """Queue `messages` for the clients that are now subscribed on this node."""
-        if not self.subscriptions.size_bytes:
+        if not self.subscriptions.client_ids:
             return
         self._make_space()
         self._queue += zip(repeat(self.subscriptions.seq), messages)
@@ -276,9 +274,10 @@ class PubSub:
         self._schedule()
 
     def _pop(self) -> tuple[int, Message]:
-        queued = _, (_, channel, text) = self._queue.popleft()
+        seq, message = self._queue.popleft()
+        _, channel, text = message
         self._queue_bytes -= _OVERHEAD_BYTES + len(channel) + len(text)
-        return queued
+        return seq, message
 
     def _copy_queued(self) -> None:
         """Copy queued messages into their subscribers' buffers, until the time or work budget is used up."""
@@ -300,7 +299,7 @@ class PubSub:
         topics, skipped = self.subscriptions.find(SHARD if is_shard else CHANNEL, channel)
         if skipped:
             self.dropped_count += 1
-            self._disconnect(skipped, "their patterns take too long to match")
+            self.disconnect(_receivers(skipped, seq), "their patterns take too long to match")
         if topics:
             body = b"$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(channel), channel, len(text), text)
             self._delivery = _Delivery(topics[::-1], body, seq)
@@ -336,3 +335,14 @@ class PubSub:
             self._copy_queued()
         if self._unflushed or self._queue or self._delivery.topics:
             self._schedule()
+
+
+def _receivers(topics: Iterable[Topic], seq: int) -> set[int]:
+    """Return the ids of the clients that had subscribed to any of `topics` by `Subscriptions.seq` = `seq`."""
+    client_ids = set()
+    for topic in topics:
+        for client_id, subscribed_seq in topic.subscribers.items():  # oldest first
+            if subscribed_seq > seq:
+                break
+            client_ids.add(client_id)
+    return client_ids

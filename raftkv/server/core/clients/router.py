@@ -200,7 +200,7 @@ class Router:
     def throttle_publisher(self, started: Started) -> Started:
         """Make a client that has just published wait while this node's deliveries are backed up."""
         count, wait = started
-        if wait is None and (is_over := self._context.pubsub.backlog_end()):
+        if wait is None and (is_over := self._context.pubsub.backlog_condition()):
             wait = Wait(NODE, is_over)
         return count, wait
 

@@ -59,7 +59,7 @@ class NodeHooks:
     count_receivers: Callable[[bool, bytes], int] = lambda _is_shard, _channel: 0
     #: Called while entries are stored, if they have changed the slot table: `Shards.on_table_stored`.
     on_table_stored: Callable[[], None] = lambda: None
-    #: Runs a command such as INFO or PUBSUB without a connection: `clients.context.run_for_script`.
+    #: Runs a command such as INFO or PUBSUB without a connection: `clients.context.run_without_connection`.
     ask_node: Callable[[CommandSpec, list[bytes], User, bool], Reply] = lambda *_: NOT_FROM_SCRIPT
 
 

@@ -32,7 +32,7 @@ _Database = Annotated[int, msgspec.Meta(ge=0, lt=DATABASE_COUNT)]
 class UsedKeysReport(msgspec.Struct, array_like=True, tag=3):
     """A message to the other nodes: the keys recently read on this node, each with its database.
 
-    It is sent to the peers over the same transport channel as pub/sub messages.
+    It is sent to the peers over the same transport channel as subscriber counts.
     """
 
     keys: Annotated[set[tuple[_Database, bytes]], msgspec.Meta(max_length=_KEYS_MAX)]

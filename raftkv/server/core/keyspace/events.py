@@ -35,7 +35,8 @@ EVENT_BYTES: Final = 128
 #: Log entries encode it as a list.
 Event = tuple[bytes, int, bytes, bytes]
 #: A pub/sub message: whether it is for a shard channel, the channel, and the payload. A log entry lists its
-#: messages among its keyspace events, in the order in which they occurred.
+#: messages among its keyspace events, in the order in which they occurred. Both are decoded as lists, so
+#: they must differ in length.
 Message = tuple[bool, bytes, bytes]
 
 

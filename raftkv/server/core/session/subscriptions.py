@@ -24,7 +24,7 @@ _PREFIX: Final = re.compile(rb"([^*?\[\\]{0,128})")
 #: A peer's pattern is compiled only if it has at most this many bytes after its literal prefix.
 _REPORTED_REST_BYTES_MAX: Final = 128
 
-TOO_MANY_TO_LIST: Final = Error("ERR too many channels to list, or the pattern is too complex")
+_TOO_MANY_TO_LIST: Final = Error("ERR too many channels to list, or the pattern is too complex")
 
 
 class TopicKind(IntEnum):
@@ -195,10 +195,10 @@ class Subscriptions:
         names = list(topics)
         if pattern is not None:
             if len(pattern) > GLOB_BYTES_MAX or _work_per_byte(pattern) * sum(map(len, names)) > _WORK_MAX:
-                raise CommandError(TOO_MANY_TO_LIST)
+                raise CommandError(_TOO_MANY_TO_LIST)
             names = [name for name in filter(compile_glob(pattern).fullmatch, names) if name]
         if sum(map(len, names)) > MESSAGE_BYTES_MAX:
-            raise CommandError(TOO_MANY_TO_LIST)
+            raise CommandError(_TOO_MANY_TO_LIST)
         return names
 
 

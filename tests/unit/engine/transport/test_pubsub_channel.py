@@ -6,7 +6,7 @@ from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import Net, eventually
 
 
-def test_a_published_message_reaches_the_peer(with_any_net: WithNet) -> None:
+def test_a_frame_reaches_the_peer(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         first, second = await net.pair()
         await eventually(lambda: first.transport.send_pubsub(2, b"news"))

@@ -110,8 +110,11 @@ def test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages() -> 
     flooded = [subscriber(node), subscriber(node, "PSUBSCRIBE c*")]
     other = subscriber(node, "PSUBSCRIBE o*")
     node.server.pubsub.deliver([(False, b"c", b"m")] * 15_000)
+    late = node.connect()
+    late.send("SUBSCRIBE c")
     node.server.pubsub.deliver([(False, b"other", b"m")])
     node.cluster.settle()
+    assert not late.is_closed
     assert ([client.is_closed for client in flooded], texts(other)) == ([True, True], [b"m"])
 
 
