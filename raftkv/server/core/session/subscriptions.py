@@ -211,9 +211,11 @@ class ReportedSubscriptions(Subscriptions):
     def set_count(self, node_id: int, kind: TopicKind, name: bytes, count: int) -> None:
         """Record that the peer `node_id` has `count` subscribers to the channel or pattern `name`.
 
-        A count of 0 removes the entry. No entry is added once the memory limit is reached.
+        A count of 0 removes the entry. No entry is added beyond the memory limit. That limit applies once
+        per peer, so only peers with a higher limit than this node can exceed it.
         """
-        has_space = self.size_bytes + subscription_bytes(kind, name) <= self._bytes_max
+        bytes_max = self._bytes_max * len(self.client_ids | {node_id})
+        has_space = self.size_bytes + subscription_bytes(kind, name) <= bytes_max
         if not count:
             self.remove(node_id, kind, name)
         elif has_space or name in self.names[kind].get(node_id, ()):

@@ -91,11 +91,12 @@ def test_a_long_pattern_of_a_peer_is_matched_only_by_its_prefix() -> None:
     assert [in_script(cluster[1], f"PUBLISH {channel} m") for channel in ("ab", "b")] == [1, 0]
 
 
-def test_reported_subscriptions_beyond_the_memory_limit_are_not_counted() -> None:
+def test_each_peer_adds_to_the_memory_limit_for_reported_subscriptions() -> None:
     cluster = three_nodes(subscribed_bytes_max=1100)
+    cluster[3].server.subscriptions._bytes_max *= 2  # a larger node
     cluster[2].connect().ask("SUBSCRIBE a b")
-    cluster[3].connect().ask("SUBSCRIBE c")
-    assert in_script(cluster[1], "PUBSUB NUMSUB a b c") == [b"a", 1, b"b", 1, b"c", 0]
+    cluster[3].connect().ask("SUBSCRIBE c d e")
+    assert in_script(cluster[1], "PUBSUB NUMSUB a b c d e")[1::2] == [1, 1, 1, 1, 0]
 
 
 def test_a_restart_ends_the_counts_of_a_node_and_it_gets_the_others_at_once() -> None:
