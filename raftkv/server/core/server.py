@@ -212,6 +212,9 @@ class CoreServer:
         Raises StorageFailure if the disk write fails.
         """
         self.peer_subscribers.on_second()
+        if self.subscriptions.client_ids:  # they would wait forever on a node that is stuck
+            self._group.reads.probe()
+            self._group.wake()
         # After a crash, the node uses the users and settings from its last flush until it has replayed the
         # log. Flush changes promptly so that a restart does not temporarily revive an old password.
         if self._must_flush:

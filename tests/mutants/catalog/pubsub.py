@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.engine.group.reads import Reads
 from raftkv.server.core.clients.peer_subscribers import Confirmations, PeerSubscribers
 from raftkv.server.core.clients.pubsub import PubSub
 from tests.mutants.mutant import Mutant, edited, returning
@@ -19,6 +20,11 @@ MUTANTS = (
         "subscribers_stay_after_an_overflow",
         edited(PubSub._make_space, "self.disconnect(client_ids,", "self.disconnect(set(),"),
         killed_by=f"{_PUBSUB}::test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages",
+    ),
+    Mutant(
+        "subscribers_of_a_stuck_follower_stay",
+        returning(Reads, "probe", None),
+        killed_by=f"{_PUBSUB}::test_a_follower_that_stops_applying_disconnects_its_subscribers",
     ),
     Mutant(
         "subscribers_of_skipped_patterns_stay",

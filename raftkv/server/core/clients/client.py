@@ -481,6 +481,9 @@ class Client:
         an upper bound on the batch's size, or 0 if unknown.
         """
         spec = specs[0]
+        if self.replies.waiting_bytes and self._would_overtake_subscription(spec):
+            self._block(FOR_REPLIES)
+            return 0
         if spec.is_compound:
             count, wait = self._compound.start(spec, batch)
         elif spec.route is READ:
@@ -701,6 +704,11 @@ class Client:
         else:
             replies.answer(outcome)
         return 1, None
+
+    def _would_overtake_subscription(self, spec: CommandSpec) -> bool:
+        """True if the command `spec` could reach the leader before it counts this client's subscriptions."""
+        may_reach_leader = spec.route is not LOCAL or spec.is_compound
+        return may_reach_leader and bool(self._context.pubsub.push_buffers[self.client_id].held)
 
     def _confirm(self, push_buffer: PushBuffer, args: list[bytes], confirmation: bytes) -> None:
         """Answer a SUBSCRIBE or UNSUBSCRIBE. Channels that do not use the log need no leader."""

@@ -130,7 +130,7 @@ class PushBuffer:
         self.send(pushes)
 
     def send(self, pushes: list[bytes]) -> None:
-        """Write `pushes` behind the replies that are ready. A connection that is closing gets none."""
+        """Write `pushes` behind the replies that are ready. Nothing follows a connection's last reply."""
         first = 0
         may_split = not self.session.connection.has_ended  # else a write may close the socket
         if may_split and max(map(len, pushes), default=0) > _SHARED_BYTES:
@@ -142,7 +142,8 @@ class PushBuffer:
         self._write_joined(pushes[first:])
 
     def _write_joined(self, pushes: list[bytes]) -> None:
-        if not self.session.is_closing:
+        session = self.session
+        if not session.is_closing or (self.replies.pending and not session.connection.is_lost):
             self.replies.add_pushes(pushes)
             self.write(self.replies.take())
 

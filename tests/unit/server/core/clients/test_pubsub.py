@@ -118,12 +118,37 @@ def test_a_full_queue_disconnects_only_the_subscribers_of_dropped_messages() -> 
     assert ([client.is_closed for client in flooded], texts(other)) == ([True, True], [b"m"])
 
 
+@pytest.mark.parametrize("fault", ["hung fsync", "one-way link", "none"])
+def test_a_follower_that_stops_applying_disconnects_its_subscribers(fault: str) -> None:
+    """It still has a leader, and no client sends a request that could time out."""
+    cluster = three_nodes(request_timeout_ms=1000, leader_wait_ms=1000)
+    listener = subscriber(cluster[3])
+    cluster[3].disk.is_slow = fault == "hung fsync"
+    if fault == "one-way link":
+        cluster.cut.add((3, 1))
+    cluster[1].ask("PUBLISH c m")
+    cluster.run_seconds(6)
+    assert listener.is_closed == (fault != "none")
+
+
 # -- confirmations ------------------------------------------------------------------------------
 
 
 def without_receipts(cluster: Cluster) -> None:
     """Lose the leader's receipts for subscriber reports, but none of its Raft messages."""
     cluster[1].links.send_pubsub = lambda _to, _body: True
+
+
+def test_a_closing_connection_gets_its_confirmation_before_later_replies() -> None:
+    client = subscriber(three_nodes()[2])
+    client.send("UNSUBSCRIBE c", "NOSUCHCOMMAND")
+    client.connection.drain()
+    assert client.ask()[0] == [b"unsubscribe", b"c", 0]
+
+
+def test_a_publish_counts_the_earlier_subscriptions_of_its_pipeline() -> None:
+    client = subscriber(three_nodes()[2], "HELLO 3")
+    assert 1 in client.ask("SUBSCRIBE " + " ".join(map(str, range(200))), "PUBLISH 199 m")
 
 
 @pytest.mark.parametrize("is_transaction", [False, True])
