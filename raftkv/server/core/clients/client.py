@@ -680,7 +680,11 @@ class Client:
         ):
             return 0, FOR_REPLIES
         if "counts_subscribers" in spec.traits and session.is_standalone:
-            return self._router.write((spec,), [args], size_of([args]))
+            is_counted = self._context.confirmations.counted_condition()
+            if is_counted() or not self._context.takes_writes(forwards=True):
+                return self._router.write((spec,), [args], size_of([args]))
+            self._calls[spec.name] += 1
+            return 1, self._task.start(self._count_at_leader(args, is_counted), [(spec, args)])
         if not self._may_begin(spec):
             self._timer.start()
             return 0, Wait(NODE, partial(self._may_begin, spec))
@@ -704,6 +708,12 @@ class Client:
         else:
             replies.answer(outcome)
         return 1, None
+
+    async def _count_at_leader(self, args: list[bytes], is_counted: Callable[[], bool]) -> Reply:
+        """Run PUBSUB at the leader, once it knows the subscriptions that have arrived at this node."""
+        while not is_counted():
+            await self._task.wait_for_tick()
+        return await self._task.write(args)
 
     def _would_overtake_subscription(self, spec: CommandSpec) -> bool:
         """True if the command `spec` could reach the leader before it counts this client's subscriptions."""

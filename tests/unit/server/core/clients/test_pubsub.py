@@ -146,6 +146,16 @@ def test_a_closing_connection_gets_its_confirmation_before_later_replies() -> No
     assert client.ask()[0] == [b"unsubscribe", b"c", 0]
 
 
+def test_a_count_includes_the_unconfirmed_subscriptions_on_its_node() -> None:
+    """portalocker subscribes on one connection, and counts on another before the confirmation."""
+    cluster = three_nodes()
+    listener, counter = cluster[2].connect_standalone(), cluster[2].connect_standalone()
+    listener.send("SUBSCRIBE " + " ".join(map(str, range(200))))
+    counter.send("PUBSUB NUMSUB 199")
+    cluster.run(20)
+    assert counter.replies() == [[b"199", 1]]
+
+
 def test_a_publish_counts_the_earlier_subscriptions_of_its_pipeline() -> None:
     client = subscriber(three_nodes()[2], "HELLO 3")
     assert 1 in client.ask("SUBSCRIBE " + " ".join(map(str, range(200))), "PUBLISH 199 m")
