@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -51,6 +52,12 @@ _READ_ERROR = re.compile(r"While (pread|reading|open[a-z ]* read(ing)?)\b.*Input
 #: Prefix of the temporary directories that `open_read_only` creates. A killed process leaves one behind.
 VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
+#: A write-ahead log or MANIFEST consists of blocks of this size. After a gap, RocksDB resumes only at a block
+#: boundary. A block holds records, each with a header: checksum, length and type.
+WAL_BLOCK_BYTES = 32 << 10
+_RECORD_HEADER = struct.Struct("<4xHB")
+#: The types of records in recycled files, which raftkv never writes.
+_RECYCLED_TYPES = frozenset({5, 6, 7, 8, 11})
 
 
 def shared_options(
@@ -104,6 +111,7 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
         raise StorageFailure(f"opening {what}", f"{_NO_DATABASE_TEXT}{path}")
     with disk_failures(f"opening {what} at {path}"):
         path.mkdir(parents=True, exist_ok=True)
+        _check_manifest(path)
         # Without the third argument, rocksdict reopens a database with a small cache and no filters.
         database = Rdict(str(path), options, {"default": options})
         if create:  # even if the database exists: the process that made it may have died before this sync
@@ -127,10 +135,14 @@ def open_read_only(
     try:
         # Even a read-only open writes files: rocksdict its configuration, RocksDB its diagnostic log.
         with TemporaryDirectory(prefix=VIEW_PREFIX, dir=scratch) as view:
+            _check_manifest(path)
             for name in os.listdir(path):
-                if cut and name in cut:
-                    content = read_file(path / name) if cut[name] else b""
-                    Path(view, name).write_bytes(content[: cut[name]])
+                length = (cut or {}).get(name)
+                if length is None and name.endswith(".log"):
+                    length = find_recycled_record(path / name)
+                if length is not None:
+                    content = read_file(path / name) if length else b""
+                    Path(view, name).write_bytes(content[:length])
                 # rocksdict would use the stored options, which have no checksum.
                 elif name not in _WRITTEN_BY_READERS and not name.startswith("OPTIONS-"):
                     os.symlink((path / name).absolute(), Path(view) / name)
@@ -145,6 +157,34 @@ def open_read_only(
         if is_open and isinstance(error, OSError):
             raise
         raise failure_of(f"reading {what} at {path}", error) from error
+
+
+def find_recycled_record(file: Path) -> int | None:
+    """Return the offset of the first record of a WAL or MANIFEST that has a recycled type, or None.
+
+    One flipped bit can produce such a record. RocksDB 9.8 then loops forever, and holds the GIL.
+    """
+    content = b""
+    with suppress(OSError):  # RocksDB reports it
+        content = file.read_bytes()
+    for block in range(0, len(content), WAL_BLOCK_BYTES):
+        pos = block
+        last_pos = min(block + WAL_BLOCK_BYTES, len(content)) - _RECORD_HEADER.size
+        while pos <= last_pos:
+            length, kind = _RECORD_HEADER.unpack_from(content, pos)
+            if kind in _RECYCLED_TYPES:
+                return pos
+            if not kind:  # RocksDB skips the rest of the block
+                break
+            pos += _RECORD_HEADER.size + length
+    return None
+
+
+def _check_manifest(path: Path) -> None:
+    """Raise StorageFailure if RocksDB would hang on the current MANIFEST of the database at `path`."""
+    for file in path.glob("MANIFEST-*"):
+        if find_recycled_record(file) is not None and file.name.encode() in read_file(path / "CURRENT"):
+            raise StorageFailure(f"reading {file}", f"{_CORRUPTION_TEXT}invalid record type")
 
 
 def rows_between(

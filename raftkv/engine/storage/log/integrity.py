@@ -30,13 +30,11 @@ from rocksdict import Options, Rdict
 from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, reading
 from raftkv.engine.storage.files import file_exists, read_file
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
-from raftkv.engine.storage.rocks import is_data_lost, open_read_only
+from raftkv.engine.storage.rocks import WAL_BLOCK_BYTES, find_recycled_record, is_data_lost, open_read_only
 from raftkv.engine.storage.state.verify import verify_table
 
 #: Holds the number of synced operations, encoded by `rows.count_row`.
 SYNCED_FILE: Final = "SYNCED"
-#: A write-ahead log consists of blocks of this size. After a gap, RocksDB resumes only at a block boundary.
-_WAL_BLOCK_BYTES: Final = 32 << 10
 
 
 def check_integrity(
@@ -56,8 +54,9 @@ def check_integrity(
             raise LogCorrupted(None, f"no write-ahead log at {path}")
         wal_sizes = {name: (path / name).stat().st_size for name in wals}
         synced_count = read_synced_count(path)
+    unreadable = {name: pos for name in wals if (pos := find_recycled_record(path / name)) is not None}
     try:
-        count, cut = _recoverable(path, options, scratch, wal_sizes, table_bytes)
+        count, cut = _recoverable(path, options, scratch, wal_sizes | unreadable, table_bytes)
     except (LogCorrupted, ReadFailed):
         raise
     except StorageFailure as failure:
@@ -68,7 +67,7 @@ def check_integrity(
         raise LogCorrupted(None, f"read failed: {failure.cause}") from failure
     if count < synced_count:
         raise LogCorrupted(None, f"{path} was synced up to write {synced_count}, but ends at {count}")
-    return cut
+    return unreadable | cut
 
 
 def read_synced_count(path: Path) -> int:
@@ -114,7 +113,7 @@ def _recoverable(
     cuts = [
         {**dict.fromkeys(wals[pos:], 0), name: length}
         for pos, name in enumerate(wals)
-        for length in range(0, wal_sizes[name], _WAL_BLOCK_BYTES)
+        for length in range(0, wal_sizes[name], WAL_BLOCK_BYTES)
     ]
     cut = cuts[bisect_left(cuts, True, key=lambda cut: count_after(cut) is None) - 1]
     count = count_after(cut)

@@ -22,6 +22,7 @@ from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.engine.storage.state.corruption import SUSPECT_FILE, write_marker
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
+from tests.support.effort import by_effort
 from tests.support.file_corruption import KINDS, corrupt_file
 from tests.unit.engine.storage.log.killed_logs import (
     ENTRY_COUNT,
@@ -200,6 +201,22 @@ def test_power_loss_is_not_corruption_whatever_clients_store(
         torn = Path(shutil.copytree(tmp_path / "log", tmp_path / str(number)))
         wal_of(torn).write_bytes(left)
         assert entries_of(torn)[:20] == expected(20), f"loss {number}"
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
+def test_a_record_with_a_recycled_type_is_corruption(copy: Path, pattern: str) -> None:
+    """RocksDB would never return from opening the database."""
+    (file,) = copy.glob(pattern)
+    flip(file, records_of(file)[2] + 6, mask=4)
+    with pytest.raises(LogCorrupted):
+        entries_of(copy)
+
+
+@pytest.mark.parametrize("kind", by_effort(quick=[5], ci=[5, 8, 11], release=range(256)))
+def test_garbage_of_any_record_type_after_the_synced_writes_is_dropped(copy: Path, kind: int) -> None:
+    with wal_of(copy).open("ab") as wal:
+        wal.write(b"junk\x10\x00" + bytes([kind]) * 100)
+    assert entries_of(copy) == expected(ENTRY_COUNT + 1)
 
 
 def test_missing_write_ahead_log_is_rejected(copy: Path) -> None:
