@@ -149,7 +149,8 @@ async def test_a_single_node_retries_a_bad_sector_with_backoff(world: World) -> 
     reads: list[str] = []
     node.disk.on_operation = lambda operation, name: operation == "read" and reads.append(name)
     await asyncio.sleep(20)
-    assert 1 <= len([name for name in reads if name != "0.placeholder"]) <= 4
+    attempts = [name for name in reads if name.startswith("0.") and name != "0.placeholder"]  # one view each
+    assert 1 <= len(attempts) <= 4
     assert len(node.failures) == 1
 
 
