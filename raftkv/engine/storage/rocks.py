@@ -34,6 +34,9 @@ from raftkv.engine.storage.files import read_file, sync_directory
 #: RocksDB writes its own diagnostic log to a file named LOG. Limits its size and the number of old ones kept.
 _INFO_LOG_BYTES_MAX = 1 << 20
 _INFO_LOGS_KEPT = 4
+#: RocksDB starts a new MANIFEST at this size, with 2 KB per GB of data. Each checkpoint and verification
+#: replays the file while holding the GIL, for 9 ms per MB.
+_MANIFEST_BYTES_MAX = 1 << 20
 #: One flush and one compaction at a time: the event loop needs the CPU too.
 _BACKGROUND_JOBS = 2
 _BLOCK_BYTES = 16 << 10
@@ -70,6 +73,8 @@ def shared_options(
     options.set_max_background_jobs(_BACKGROUND_JOBS)
     options.set_keep_log_file_num(_INFO_LOGS_KEPT)
     options.set_max_log_file_size(_INFO_LOG_BYTES_MAX)
+    options.set_max_manifest_file_size(_MANIFEST_BYTES_MAX)
+    options.set_manifest_preallocation_size(0)  # the default, 4 MB, exceeds `SLACK_BYTES`
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     # Files that an iterator kept alive are deleted by a background thread, not by the event loop.

@@ -172,9 +172,9 @@ class Database:
         _perform(path, *(OPERATIONS if self._is_writable else ["read"]))
         options.set_disable_auto_compactions(True)
         options.set_avoid_unnecessary_blocking_io(False)
+        options.set_max_manifest_file_size(512)  # a rollover every few flushes
         # Each of these would allocate many megabytes at each start.
         options.set_memtable_prefix_bloom_ratio(0)
-        options.set_manifest_preallocation_size(4096)
         options.set_max_total_wal_size(64 << 10)  # with one column family, it only limits preallocation
         self._real: Any = Rdict(path, options, *families, **access)
         self._path = path

@@ -16,10 +16,13 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict, WriteBatch, WriteOptions
 
+from raftkv.engine.storage import rocks
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state import store as kv_store
+from raftkv.engine.storage.state.snapshots import make_snapshot
 from raftkv.engine.storage.state.store import BLOCK_CACHE_BYTES, KvStore, Scan, state_options
+from tests.support.effort import by_effort
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 ROWS = [(b"\x01%03d" % number, b"value %d" % number) for number in range(300)]
@@ -615,3 +618,25 @@ def test_the_sizes_of_cache_and_write_buffer_can_be_set(tmp_path: Path) -> None:
     assert store._database.property_int_value("rocksdb.block-cache-capacity") == 2 << 20
     store.close()
     assert f"write_buffer_size={3 << 20}" in max((tmp_path / "state").glob("OPTIONS-*")).read_text()
+
+
+def test_verification_and_snapshots_tolerate_a_new_manifest(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rocks, "_MANIFEST_BYTES_MAX", 1)
+    store = KvStore(path, create=True)
+    put_and_flush(store, dict(ROWS))
+    manifests = set()
+    count = by_effort(quick=5, ci=30, release=1000)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(count):
+            flushes = [pool.submit(put_and_flush, store, dict(ROWS)) for _ in range(3)]
+            while not flushes[0].done():
+                store.file_checks()[0]()
+            make_snapshot(store, path.parent / "snapshots").remove()
+            for flush in flushes:
+                flush.result()
+            manifests.add((path / "CURRENT").read_text())
+    assert len(manifests) == count
+    wait_until(lambda: len(list(path.glob("MANIFEST-*"))) == 1, "the deletion of old MANIFEST files")
+    store.close()
