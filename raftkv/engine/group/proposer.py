@@ -104,6 +104,9 @@ class Proposer:
         self._pipelines = LongPipelines()
         self._removal = RemovalBudget()
         self._is_expiry_wanted = False
+        #: The number of items that were prefetched for the next cleanup, and whether they are still loading.
+        self._prefetched_count = 0
+        self._is_cleanup_loading = False
         #: The last entry proposed because of `request_expiry`.
         self._expiry = EntryId(0, 0)
         #: Time spent running commands in this iteration.
@@ -209,7 +212,8 @@ class Proposer:
                 self._wake()
                 return
             if self._removal.blocks_writes:
-                self._run_cleanup()
+                if self._maybe_run_cleanup() is None:
+                    return
                 continue
             now_ns = self._clock.now_ns()
             wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
@@ -430,14 +434,30 @@ class Proposer:
         if is_in_progress or not self.may_make_entry() or self._is_stalled():
             return
         if self._machine.needs_cleanup(self._log_clock.now_ms()) and not self._is_quarantined:
-            self._expiry = self._run_cleanup()
+            self._expiry = self._maybe_run_cleanup() or self._expiry
 
-    def _run_cleanup(self) -> EntryId:
-        """Propose an entry that removes expired data, and return its id. Check `may_make_entry` first."""
+    def _maybe_run_cleanup(self) -> EntryId | None:
+        """Propose an entry that removes expired data, and return its id. Check `may_make_entry` first.
+
+        Return None while its rows are loading. Each entry waits for at most one prefetch, and for none if the
+        prefetch queue is full, so cleanup always makes progress.
+        """
         do_writes_wait = not self._may_add or self._deadline_clock.now_ns < self._paused_until_ns
-        return self.make_entry(
-            cleanup_count=CLEANUP_COUNT_MAX if do_writes_wait else self._removal.cleanup_count
-        )
+        count = CLEANUP_COUNT_MAX if do_writes_wait else self._removal.cleanup_count
+        if self._callbacks.is_prefetching and not self._prefetched_count:
+            self._prefetched_count = count
+            self._is_cleanup_loading = self._callbacks.maybe_prefetch_cleanup(
+                self._log_clock.now_ms(), count, self._on_cleanup_loaded
+            )
+        if self._is_cleanup_loading:
+            return None
+        count = self._prefetched_count or count
+        self._prefetched_count = 0
+        return self.make_entry(cleanup_count=count)
+
+    def _on_cleanup_loaded(self) -> None:
+        self._is_cleanup_loading = False
+        self.request_expiry()
 
     def maybe_log_time(self) -> EntryId | None:
         """As the leader, propose an entry with only a timestamp. Return its id, or None if it is rejected."""

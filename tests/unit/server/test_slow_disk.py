@@ -81,6 +81,37 @@ def test_no_node_waits_for_the_rows_of_a_command(requests: str, reply: object) -
     assert cluster[1].rows.rows == cluster[2].rows.rows == cluster[3].rows.rows
 
 
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [f"SET {number} value PX 200" for number in range(50)],
+        ["HSET h a 1 b 2", "HPEXPIRE h 200 FIELDS 1 a"],
+        [LARGE_HASH, "HPEXPIRE h 200 FIELDS 3 field1 field2 field3"],
+        pytest.param(["RPUSH l" + f" {'x' * 500}" * 4000, "PEXPIRE l 200"], marks=pytest.mark.slow),
+    ],
+    ids=["keys", "small hash", "large hash", "lazy free"],
+)
+def test_no_node_waits_for_the_rows_of_expired_data(requests: list[str]) -> None:
+    cluster = three_nodes()
+    cluster[1].ask(*requests)
+    cluster.run(110)
+    waited = [make_cold(node) for node in cluster.nodes.values()]
+    cluster.run(300)
+    assert not cluster[1].executor.needs_cleanup(1 << 60)
+    assert waited == [[], [], []]
+
+
+@pytest.mark.parametrize("is_queue_full", [False, True])
+def test_expiry_proceeds_while_the_prefetcher_is_busy(is_queue_full: bool) -> None:
+    node = single_node(request_timeout_ms=1000)
+    node.ask("SET a 1 PX 10")
+    node.evict()
+    node.loop.loads.is_held = True
+    node.server.loader._unloaded_count = loader.ROWS_MAX * is_queue_full
+    node.cluster.run(400)
+    assert not node.executor.needs_cleanup(1 << 60)
+
+
 def test_other_clients_are_served_while_a_read_and_a_write_wait() -> None:
     node = single_node()
     node.connect_standalone().ask("MSET a 1 b 2")

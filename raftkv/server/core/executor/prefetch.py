@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import filterfalse
 from random import Random
 from typing import Final
 
@@ -34,6 +35,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
 from raftkv.server.core.keyspace.pages import has_pages
 from raftkv.server.core.keyspace.records import CallRules
 from raftkv.server.core.session.session import split_context
+from raftkv.server.core.types.collections import Hash
 
 #: Maximum number of dry runs of one command. Moving a member of a large sorted set takes three paths through
 #: its trees.
@@ -43,6 +45,15 @@ _DRY_RUN_KEYS_MAX: Final = 4
 #: A dry run stops after this time, or when its changes and its reply reach this size.
 _DRY_RUN_NS: Final = 5_000_000
 _DRY_RUN_BYTES_MAX: Final = 1 << 20
+#: A prefetch for cleanup includes the keys that expire within this time, because it takes a while itself.
+_CLEANUP_AHEAD_MS: Final = 100
+#: The cleanup of a hash, as a command for dry runs. Its arguments are the key and the number of fields.
+_EXPIRE_FIELDS: Final = CommandSpec(
+    name=b"",
+    arity=3,
+    flags=frozenset({"write"}),
+    handler=lambda keyspace, args: Hash(keyspace, args[1]).remove_expired(int(args[2])),
+)
 
 
 class _NotInMemory(LimitExceeded):
@@ -135,6 +146,22 @@ class Prefetcher:
         for args in requests:
             yield from self._for_command(read.sink.session.db, args)
 
+    def for_cleanup(self, time_ms: int, count: int) -> Iterator[Search]:
+        """Yield iterators of the rows that `Executor.run_cleanup(count)` will look up soon after `time_ms`.
+
+        Rows that it scans cannot be prefetched, because RocksDB's iterators hold the GIL.
+        """
+        keyspace = self._executor.uncommitted
+        time_ms += _CLEANUP_AHEAD_MS
+        for db, keys in keyspace.expired_keys(time_ms, count).items():
+            for key in keys:
+                yield self._search(db, key, is_write=False, dry_run=None)
+        for db, keys in keyspace.hashes_with_expired_fields(time_ms, count).items():
+            for key in keys:
+                dry_run = partial(self._dry_run, db, _EXPIRE_FIELDS, [b"", key, b"%d" % count], time_ms)
+                yield self._search(db, key, is_write=True, dry_run=dry_run)
+        yield filterfalse(self._store.is_in_memory, keyspace.lazy_free.next_reads(count, self._store.get))
+
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
         """Yield a one-item iterator for each row key to load before applying the log entries `payloads`.
 
@@ -189,14 +216,16 @@ class Prefetcher:
                 loaded.append(missing)
                 yield missing
 
-    def _dry_run(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
+    def _dry_run(self, db: int, spec: CommandSpec, args: list[bytes], time_ms: int = 0) -> bytes | None:
         """Do a dry run of a command. Return the key of the first needed row that is not in memory.
 
         Return None if the command finishes, or exceeds the dry run's time or size limit, without such a row.
+        The command runs at `time_ms`, or at the time of the last applied entry if that is later.
         """
         try:
             scratch = self._open_scratch()
             self._rows.accepts_cached = spec.route is READ
+            scratch.advance(scratch.index, max(time_ms, self._executor.keyspace.now_ms))
             scratch.db = db
             deadline_ns = self._now_ns() + _DRY_RUN_NS
             scratch.enter(CallRules(deadline_ns, string_bytes_max=_DRY_RUN_BYTES_MAX))
@@ -231,6 +260,5 @@ class Prefetcher:
                 random=self._random,
                 timer_ns=self._now_ns,
             )
-            self._scratch.advance(stored.index, stored.now_ms)
             self._scratch.rows.size_bytes_max = _DRY_RUN_BYTES_MAX
         return self._scratch
