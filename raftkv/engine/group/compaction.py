@@ -11,18 +11,24 @@ also flushes and compacts its state in two more cases, each of which bounds the 
 * Scans have spent as much time skipping tombstones as the compaction will take.
 * The node is quiet, has many tombstones for its size, and has stored several times as much as its last
   compaction wrote. Without the last condition, a slow job queue would rewrite the state every few seconds.
+
+Deleting a few large values triggers none of this, so an operator can request a compaction with `defragment`.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import Interval
+from raftkv.engine.status import Failed, Operation, Outcome, Succeeded
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
+
+log = logging.getLogger(__name__)
 
 #: A node is quiet if it stored fewer bytes than this in the last second.
 _QUIET_BYTES: Final = 256 << 10
@@ -70,6 +76,8 @@ class Compactor:
         self._awaited_index = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
+        #: The running `defragment` operation.
+        self._defragmentation: Operation | None = None
 
     def on_tick(self) -> None:
         """Once a second, start a flush or a compaction if one is due."""
@@ -116,12 +124,56 @@ class Compactor:
             if store.is_worth_compacting():
                 self._compact_state()
 
+    def defragment(self) -> Operation:
+        """Flush and compact the whole state in the background, or join the operation that is doing so.
+
+        The result is the number of bytes by which the state has shrunk.
+        """
+        if self._defragmentation is not None:
+            return self._defragmentation
+        outcome: Outcome | None = self._refusal()
+        if outcome is not None:
+            return lambda: outcome
+        store = self._disks.kv_store
+
+        def run() -> int | None:
+            store.flush()
+            return store.table_bytes() if self._disks.compact_state() else None
+
+        def on_done(after_bytes: int | None) -> None:
+            nonlocal outcome
+            self._defragmentation = None
+            if after_bytes is None:
+                outcome = Failed("defragmentation stopped because disk space ran low; free some, and retry")
+                log.warning(outcome.reason, extra={"event": "defrag"})
+            else:
+                outcome = Succeeded(max(0, before_bytes - after_bytes))
+                log.info("defragmented the data to %d MB", after_bytes >> 20, extra={"event": "defrag"})
+
+        before_bytes = store.table_bytes()
+        log.info("defragmenting %d MB of data", before_bytes >> 20, extra={"event": "defrag"})
+        operation = self._defragmentation = lambda: outcome
+        self._state_compactor.submit(run, on_done)
+        return operation
+
+    def _refusal(self) -> Failed | None:
+        """Return why the state cannot be defragmented now, or None if it can."""
+        space = self._disks.space
+        if not space.has_compaction_space:
+            return Failed(
+                f"not enough disk space to defragment ({space.free_bytes >> 20} MB free); expand the disk or"
+                " delete data, and the node will reclaim what it can automatically"
+            )
+        if self._is_sending() or self._is_receiving():
+            return Failed("a snapshot is being transferred", is_temporary=True)
+        return None
+
     def _compact_state(self) -> None:
         self._is_compacting = True
         self._compacted_index = self._disks.kv_store.durable_index
         self._state_compactor.submit(self._disks.compact_state, self._on_compacted)
 
-    def _on_compacted(self, _result: None) -> None:
+    def _on_compacted(self, _is_complete: bool) -> None:
         store = self._disks.kv_store
         self._is_compacting = False
         self._rewrite_at_bytes = store.written_bytes + _STORED_PER_REWRITTEN * store.table_bytes()

@@ -238,6 +238,6 @@ class Disks:
         """Preallocate spare disk space for emergencies, if enough is free. Blocks. Raises StorageFailure."""
         self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
 
-    def compact_state(self) -> None:
-        """Reclaim the space of deleted rows, as far as free space allows. Blocks. Raises StorageFailure."""
-        self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)
+    def compact_state(self) -> bool:
+        """Reclaim the space of deleted rows. Return True if complete. Blocks. Raises StorageFailure."""
+        return self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)

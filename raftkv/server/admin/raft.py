@@ -1,7 +1,7 @@
 """The RAFT command, which changes the membership and the leader, and shows this node's Raft state.
 
-ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK run on the leader; see `core.membership`. DRAIN, SNAPSHOT
-and COMPACT act on the node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK run on the leader; see `core.membership`. DRAIN, SNAPSHOT,
+COMPACT and DEFRAG act on the node that receives them.
 """
 
 from __future__ import annotations
@@ -142,6 +142,11 @@ async def on_compact(engine: Engine, session: Session, args: list[bytes]) -> Rep
         return _KEEP_NEGATIVE
     operation = engine.compact(keep_count)
     return await complete(session, operation, late=_FLUSHING, timeout_ms=0)
+
+
+async def on_defrag(engine: Engine, session: Session, _args: list[bytes]) -> Reply:
+    """RAFT DEFRAG: reclaim the disk space of deleted data on this node. Return the number of bytes freed."""
+    return await complete(session, engine.compactor.defragment(), timeout_ms=0)
 
 
 def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
@@ -292,6 +297,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command("raft|config", -2, on_raft_config, "admin noscript loading stale", traits=["changes_config"]),
         command("raft|snapshot", 2, Needs(Engine, on_snapshot), _CHANGE),
         command("raft|compact", -2, Needs(Engine, on_compact), _CHANGE),
+        command("raft|defrag", 2, Needs(Engine, on_defrag), _CHANGE),
         command("raft|digest", 2, Needs(Executor, on_digest), "noscript", "keyspace dangerous"),
         command(
             "raft|backup",

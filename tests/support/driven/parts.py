@@ -210,8 +210,9 @@ class StallingRows(MemoryRows):
     def allow_compactions(self, _is_allowed: bool) -> None:
         """Do nothing: the rows use no disk space."""
 
-    def compact(self, *, keep_free_bytes: int) -> None:
-        """Do nothing."""
+    def compact(self, *, keep_free_bytes: int) -> bool:
+        del keep_free_bytes
+        return True
 
     def flush(self) -> None:
         self._flushed = dict(self.rows), self.applied

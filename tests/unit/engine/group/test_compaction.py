@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftkv.engine.group.compaction import Compactor
+from raftkv.engine.status import Succeeded
 from raftkv.engine.storage.row_store import AppliedState
 from tests.support.clock import DrivenClock
 
@@ -19,7 +20,7 @@ class Group:
         self.is_sending = False
         self.is_low = self.is_group_low_on_space = self.is_receiving = False
         self.is_flushed = True
-        self.written_bytes = 0
+        self.written_bytes = self.free_bytes = 0
         #: Numbers of deleted rows in memory, and in the tables.
         self.unflushed_count = self.tombstones_count = 0
         self.has_unflushed_range = False
@@ -45,8 +46,12 @@ class Group:
     def allow_compactions(self, is_allowed: bool) -> None:
         self.calls.append("allow" if is_allowed else "forbid")
 
-    def compact_state(self) -> None:
+    def flush(self) -> None:
+        self.calls.append("flush")
+
+    def compact_state(self) -> bool:
         self.calls.append("compact")
+        return not self.is_low
 
     def take_skipping_ns(self) -> int:
         return self.skipping_ns_per_second
@@ -171,3 +176,26 @@ def test_a_quiet_node_compacts_only_after_a_snapshot_transfer(name: str) -> None
     setattr(group, name, False)
     group.pass_second()
     assert group.calls == ["compact"]
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "text"), [("is_low", "disk space"), ("is_sending", "snapshot"), ("is_receiving", "snapshot")]
+)
+def test_defragmentation_is_refused_without_room(obstacle: str, text: str) -> None:
+    group = Group()
+    setattr(group, obstacle, True)
+    assert text in group.compactor.defragment()().reason
+    assert group.calls == []
+
+
+def test_a_repeated_request_joins_the_defragmentation_and_gets_its_outcome() -> None:
+    group, jobs = Group(), []
+    group.submit = lambda job, on_done: jobs.append(lambda: on_done(job()))
+    first, repeated = group.compactor.defragment(), group.compactor.defragment()
+    assert (first(), len(jobs)) == (None, 1)
+    jobs.pop()()
+    later = group.compactor.defragment()
+    group.is_low = True
+    jobs.pop()()
+    assert first() == repeated() == Succeeded(0)
+    assert "disk space ran low" in later().reason

@@ -411,7 +411,7 @@ def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_space(
     for free_mb, table_mb in ((4, 8), (7, 4)):
         free = usage._replace(free=(free_mb << 20) + store.unflushed_bytes())
         monkeypatch.setattr(shutil, "disk_usage", lambda _, free=free: free)
-        store.compact(keep_free_bytes=1 << 20)
+        assert [store.compact(keep_free_bytes=1 << 20) for _ in range(2)] == [table_mb == 4] * 2
         assert store.table_bytes() >> 20 == table_mb
     assert [key for key, _ in store.scan(b"", None)] == keys[1::2]
     store.close()
