@@ -80,6 +80,7 @@ class SnapshotManager:
         self._loop = loop
         self._send = send
         self._second = Interval(clock, 1)
+        self._minute = Interval(clock, 60)
         #: Corrupt follower -> the time of its last Request.
         self._requests_ns: dict[int, int] = {}
         #: The worker that creates, reads and removes snapshots.
@@ -147,11 +148,16 @@ class SnapshotManager:
         return self._sender.progress() | ({self._node_id: incoming} if incoming is not None else {})
 
     def on_tick(self) -> None:
-        """Run the retries and timeouts of transfers, and delete the outgoing snapshot once it is unused.
+        """Run the retries and timeouts of transfers, and delete the snapshots that are no longer needed.
 
         If this node's state is corrupt, also request a snapshot from the leader.
         """
         self._receiver.on_tick()
+        if self._minute.maybe_advance() and not (
+            self._disks.kv_store.corruption or self._receiver.progress()
+        ):
+            index = self._disks.kv_store.applied.index
+            self._incoming.submit(partial(self._disks.data_dir.remove_received_before, index))
         leader_id = self._group.leader_id if self._disks.kv_store.corruption else NOBODY
         if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
             # Only the leader responds. The other nodes use the request to stop sending clients here.

@@ -54,7 +54,7 @@ from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.corruption import SUSPECT_FILE, VERIFIED_FILE, read_marker, write_marker
-from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.engine.storage.state.incoming import IncomingSnapshot, manifest_in
 from raftkv.engine.storage.state.installs import (
     INCOMING,
     POINTER_FILE,
@@ -62,6 +62,7 @@ from raftkv.engine.storage.state.installs import (
     clean_up,
     install,
     read_pointer,
+    received_in,
     remove_old_states,
     state_number,
 )
@@ -374,6 +375,16 @@ class DataDir:
         self.prepare_cluster_version(incoming.cluster_version)
         with disk_failures(f"installing a snapshot in {self.path}"):
             self._pointer = install(self.path, self._pointer, incoming)
+
+    def remove_received_before(self, index: int) -> None:
+        """Delete the received snapshots that end before entry `index`. Raises StorageFailure.
+
+        An aborted transfer leaves its files so that it can resume, but the node may catch up from the log.
+        """
+        with disk_failures("removing outdated snapshots"):
+            for path in received_in(self.path):
+                if (manifest := manifest_in(path)) is not None and manifest.index < index:
+                    remove_tree(path)
 
     def remove_old_states(self) -> None:
         """Delete the state directories that snapshots have replaced. Their databases must be closed. Blocks.

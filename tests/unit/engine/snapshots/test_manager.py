@@ -26,6 +26,7 @@ from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state import snapshots
 from raftkv.engine.storage.state.corruption import read_corruption
+from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.driver import Driver
@@ -121,6 +122,24 @@ def exchange_all(leader: Side, follower: Side) -> None:
         for body in follower.taken():
             leader.manager.on_frame(2, body)
         is_busy = any([leader.jobs.run(), follower.jobs.run(), leader.sent, follower.sent])
+
+
+@pytest.mark.parametrize(
+    ("applied_index", "corruption", "is_kept"), [(19, "", True), (21, "", False), (21, "bad block", True)]
+)
+def test_an_aborted_transfer_is_deleted_once_the_node_has_passed_it(
+    sides: tuple[Side, Side], applied_index: int, corruption: str, is_kept: bool
+) -> None:
+    leader, follower = sides
+    snapshot = snapshots.make_snapshot(leader.kv_store, leader.data_dir.snapshots_path)
+    aborted = IncomingSnapshot(follower.data_dir.incoming_path, snapshot.manifest)
+    fill(follower.kv_store, applied_index, term=TERM)
+    follower.kv_store.corruption = corruption
+    follower.group.leader_id = 1
+    follower.clock.advance(61_000)
+    follower.manager.on_tick()
+    follower.jobs.run()
+    assert aborted.path.exists() == is_kept
 
 
 def test_log_is_retained_while_a_snapshot_is_created_and_sent(sides: tuple[Side, Side]) -> None:
