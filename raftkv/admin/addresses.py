@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from raftkv.admin.connection import Address
+from raftkv.admin.connection import Address, Reloadable
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
@@ -52,7 +52,9 @@ def split_list(text: str) -> list[str]:
     return _ITEM.findall(text) or [text]
 
 
-def address_of(text: str, tls: ssl.SSLContext | None = None, *, source: str = "--node") -> Address:
+def address_of(
+    text: str, tls: Reloadable[ssl.SSLContext] | None = None, *, source: str = "--node"
+) -> Address:
     """Parse HOST:PORT. Raises ConfigError, citing `source` as the option that has the invalid value."""
     try:
         host, port, _ = parse_address(text, for_clients=True)
@@ -90,7 +92,7 @@ def parse_url(text: str, *, source: str, password_variable: str) -> Url:
     return Url(Address(parts.hostname, port), unquote(parts.username or ""), password, has_tls, files)
 
 
-def client_context(cacert: str = "", cert: str = "", key: str = "") -> ssl.SSLContext:
+def client_context(cacert: str = "", cert: str = "", key: str = "") -> Reloadable[ssl.SSLContext]:
     """Return a TLS context that verifies the server's certificate and hostname.
 
     The arguments are optional file paths. Raises ConfigError if a file cannot be loaded, or if `key` is given
@@ -98,6 +100,10 @@ def client_context(cacert: str = "", cert: str = "", key: str = "") -> ssl.SSLCo
     """
     if key and not cert:
         raise ConfigError("requires --cert", source="--key")
+    return Reloadable(lambda: _load_context(cacert, cert, key), cacert, cert, key)
+
+
+def _load_context(cacert: str, cert: str, key: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     source = "--cacert"
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

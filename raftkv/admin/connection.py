@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import re
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
+from pathlib import Path
+from typing import Any, Generic, TypeVar
 
 import hiredis
 
 from raftkv.engine.config.addresses import join_address
+from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.status import ErrorCode
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
+
+log = logging.getLogger(__name__)
+
+_Value = TypeVar("_Value")
 
 _READ_BYTES = 1 << 18
 
@@ -64,6 +72,35 @@ class UsersNotLoaded(NodeUnavailable):
     """The node cannot authenticate clients, because it is still catching up or its data is corrupt."""
 
 
+class Reloadable(Generic[_Value]):
+    """A value that is loaded from credential files, and loaded again when they are rotated."""
+
+    def __init__(self, load: Callable[[], _Value], *paths: Path | str | None) -> None:
+        """Call `load`, which reads the files `paths`, and pass on its errors. Unset paths are skipped."""
+        files = [Path(each) for each in paths if each]
+        # A pipe or a terminal can be read only once. If a file is unreadable, `load` reports that.
+        is_repeatable = all(os.access(each, os.R_OK) and each.is_file() for each in files)
+        self._files = files if is_repeatable else []
+        self._contents = [each.read_bytes() for each in self._files]
+        self._load = load
+        self._value = load()
+        self._has_failed = False
+
+    def current(self) -> _Value:
+        """Read the files, and return their value. If they are unusable, return the last good value."""
+        try:
+            contents = [each.read_bytes() for each in self._files]
+            if contents != self._contents:  # loading an encrypted key prompts for its passphrase
+                self._value = self._load()
+                self._contents = contents
+            self._has_failed = False
+        except (OSError, ConfigError, AdminError) as failure:
+            if not self._has_failed:
+                log.warning("failed to reload credentials, keeping the current ones: %s", failure)
+            self._has_failed = True
+        return self._value
+
+
 @dataclass(frozen=True, slots=True)
 class Address:
     """The address at which clients connect to a node."""
@@ -71,7 +108,7 @@ class Address:
     host: str
     port: int
     #: None for a port without TLS.
-    tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
+    tls: Reloadable[ssl.SSLContext] | None = field(default=None, compare=False, repr=False)
 
     def __str__(self) -> str:
         return join_address(self.host, self.port)
@@ -90,9 +127,13 @@ class Login:
     """Credentials for AUTH. If `user` is empty, only the password is sent, as required before Redis 6."""
 
     user: str = "default"
-    password: str = field(default="", repr=False)
+    password: str | Reloadable[str] = field(default="", repr=False)
     #: If set, the client authenticates with HELLO and gives the connection this name.
     client_name: bytes = b""
+
+    def current_password(self) -> str:
+        """Return the password for a new connection."""
+        return self.password if isinstance(self.password, str) else self.password.current()
 
 
 class NodeClient:
@@ -174,7 +215,7 @@ class NodeClient:
         """Connect to the first reachable address in `ips`. TLS verifies the hostname, not the IP address."""
         host = self.address.host
         port = self.address.port
-        tls = self.address.tls
+        tls = self.address.tls.current() if self.address.tls else None
         try:
             return await asyncio.open_connection(
                 ips[0], port, ssl=tls, server_hostname=None if tls is None else host, limit=_READ_BYTES
@@ -189,7 +230,7 @@ class NodeClient:
         if is_new := self._streams is None:
             self._streams = await self._open(ips)
             user = self._login.user
-            password = self._login.password
+            password = self._login.current_password()
             if password and (name := self._login.client_name):
                 login = (encode_request("HELLO", 2, "AUTH", user, password, "SETNAME", name),)
             elif password or user not in ("", "default"):  # a `nopass` user accepts any password

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from raftkv.admin.addresses import Url, address_of, client_context, is_url, parse_url, split_list
-from raftkv.admin.connection import Address, Login, PasswordRefused
+from raftkv.admin.connection import Address, Login, PasswordRefused, Reloadable
 from raftkv.cli.output import ProgressDisplay
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import Size
@@ -46,7 +46,9 @@ NODE_VARIABLE = "RAFTKV_NODE"
 CONNECTION = "connection"
 
 
-def given_password(*, password: str | None, path: Path | None, environ: Mapping[str, str]) -> str:
+def given_password(
+    *, password: str | None, path: Path | None, environ: Mapping[str, str]
+) -> str | Reloadable[str]:
     """Return the password from the command line, a file or the environment, or "" if there is none.
 
     Raises ConfigError if both `password` and `path` are given, or if the file has no password.
@@ -59,6 +61,10 @@ def given_password(*, password: str | None, path: Path | None, environ: Mapping[
         password = None
     if password is not None:
         raise ConfigError("cannot be used with --password", source="--password-file")
+    return Reloadable(lambda: _read_password(path), path)
+
+
+def _read_password(path: Path) -> str:
     try:
         text = path.read_text(encoding="utf-8", errors="surrogateescape")
     except OSError as failure:
@@ -135,7 +141,7 @@ class ClusterOptions:
     key: Annotated[str, _tls_option("key", "Private key, if the --cert file does not include it.")] = ""
 
     #: Cached by user, so that a command that reconnects prompts (or reads a pipe) only once.
-    _passwords: dict[str, str] = field(default_factory=dict, init=False, repr=False)
+    _passwords: dict[str, str | Reloadable[str]] = field(default_factory=dict, init=False, repr=False)
 
     @property
     def has_address(self) -> bool:
@@ -175,7 +181,7 @@ class ClusterOptions:
         return list(dict.fromkeys(changed))
 
     @functools.cached_property
-    def tls(self) -> ssl.SSLContext | None:
+    def tls(self) -> Reloadable[ssl.SSLContext] | None:
         """The client TLS context, or None if TLS is disabled."""
         _, url = self._named
         files = {"cacert": self.cacert, "cert": self.cert, "key": self.key} | url.tls_files

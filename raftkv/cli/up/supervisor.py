@@ -21,7 +21,7 @@ from rich.console import Console, Group
 from rich.live import Live
 
 from raftkv.admin.cluster import ClusterClient, decode_reply
-from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.admin.connection import Address, AdminError, Login, Reloadable
 from raftkv.admin.shards import moves
 from raftkv.admin.status import collect_reports
 from raftkv.cli.options import DEFAULT_PORT, STANDALONE_PORT
@@ -80,9 +80,9 @@ class Supervisor:
         """
         self._directory = directory
         self._config = config
-        self._login = Login(
-            password=config.requirepass or read_password(config.requirepass_file), client_name=SUPERVISOR_NAME
-        )
+        path = config.requirepass_file
+        password = config.requirepass or Reloadable(lambda: read_password(path), path)
+        self._login = Login(password=password, client_name=SUPERVISOR_NAME)
         self._screen = screen
         #: address -> the last printed reason why that node is not a member.
         self._waits: dict[str, str] = {}

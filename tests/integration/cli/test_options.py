@@ -120,7 +120,7 @@ def test_the_password_option_wins_over_the_environment(tmp_path: Path) -> None:
     assert given_password(password=None, path=None, environ=node_only) == "node's"
     assert given_password(password=None, path=None, environ=both) == "client's"
     assert given_password(password="word", path=None, environ=both) == "word"
-    assert given_password(password=None, path=path, environ=both) == "in a file "
+    assert given_password(password=None, path=path, environ=both).current() == "in a file "
 
 
 def test_a_file_without_a_password_is_rejected(tmp_path: Path) -> None:

@@ -296,3 +296,16 @@ async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: Worl
     assert "has several clusters" in (await world.cli("backup", "verify", new.archive, code=1)).stderr
     assert await restored_value(world, f"--cluster={old_id}") == b"old"
     assert await restored_value(world, f"--cluster={new_id}") == b"new"
+
+
+@scenario
+async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> None:
+    (node,) = await world.bootstrap("a")
+    assert await node.call("ACL", "SETUSER", "backup", "on", ">old", "+raft|backup") == b"OK"
+    (path := world.path / "password").write_text("old\n")
+    agent = Agent(world, node, "--user=backup", f"--password-file={path}")
+    await agent.write("before")
+    assert await node.call("ACL", "SETUSER", "backup", ">new", "<old") == b"OK"
+    path.write_text("new\n")
+    assert await node.call("CLIENT", "KILL", "USER", "backup") > 0
+    await agent.write("after")

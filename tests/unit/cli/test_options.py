@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shlex
+import ssl
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import typer
 
-from raftkv.admin.connection import Login
+from raftkv.admin.connection import Login, NodeClient
 from raftkv.cli.options import ClusterOptions, with_options
 from raftkv.engine.config.settings import ConfigError
+from raftkv.migrate.source import source_of
+from tests.support.certificates import Authority
+from tests.support.ports import free_port_run
 
 Parse = Callable[[str], ClusterOptions]
 
@@ -74,13 +80,63 @@ def test_url_credentials_rank_between_options_and_variables(parse: Parse, line: 
     assert parse(f"RAFTKV_USER=env RAFTKV_PASSWORD='of env' {line}").with_login(lambda given: given) == login
 
 
-def test_a_password_file_is_read_only_once(tmp_path: Path) -> None:
-    """It may be standard input, or readable only until the command drops root's privileges."""
-    (path := tmp_path / "password").write_text("secret\n")
-    options = ClusterOptions(password_path=path)
-    assert options.with_login(lambda login: login.password) == "secret"
+@pytest.mark.parametrize("option", ["--password-file ", "RAFTKV_REQUIREPASS_FILE="])
+def test_the_last_good_password_in_a_file_is_used(
+    parse: Parse, tmp_path: Path, caplog: pytest.LogCaptureFixture, option: str
+) -> None:
+    """The file may be half written, or readable only until the command drops root's privileges."""
+    (path := tmp_path / "password").write_text("old\n")
+    options = parse(f"{option}{path}")
+    assert options.with_login(Login.current_password) == "old"
+    path.write_text("new\n")
+    assert options.with_login(Login.current_password) == "new"
+    path.write_text("")
+    assert options.with_login(Login.current_password) == "new"
     path.unlink()
-    assert options.with_login(lambda login: login.password) == "secret"
+    assert options.with_login(Login.current_password) == "new"
+    (warning,) = caplog.messages
+    assert warning.startswith(f"failed to reload credentials, keeping the current ones: {path}")
+
+
+def test_a_pipe_is_read_only_once(parse: Parse, caplog: pytest.LogCaptureFixture) -> None:
+    reading, writing = os.pipe()
+    with open(writing, "w") as pipe:
+        pipe.write("secret\n")
+    with open(reading):
+        options = parse(f"--password-file /dev/fd/{reading}")
+        assert [options.with_login(Login.current_password) for _ in range(2)] == ["secret", "secret"]
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("is_source", [False, True])
+def test_a_new_connection_uses_the_last_good_certificates(
+    parse: Parse, tmp_path: Path, is_source: bool
+) -> None:
+    """The CA is replaced. Later, a renewal has written the key but not the certificate yet."""
+    Authority(tmp_path).issue("tool")
+    files = f"cacert={tmp_path}/ca.crt&cert={tmp_path}/tool.crt&key={tmp_path}/tool.key"
+    url = f"rediss://127.0.0.1:{free_port_run(1)}?{files}"
+    address = source_of(url, {}).address if is_source else parse(f"-u {url}").addresses[0]
+    authority = Authority(tmp_path)
+    files_of_node = authority.issue()
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.path)
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_cert_chain(files_of_node["tls_cert_file"], files_of_node["tls_key_file"])
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readline()
+        writer.write(b"+PONG\r\n")
+        writer.transport.abort()
+
+    async def ping() -> list[object]:
+        async with await asyncio.start_server(serve, address.host, address.port, ssl=context):
+            with closing(NodeClient(address, login=Login())) as client:
+                return await client.ask(b"PING\r\n", seconds_max=60)
+
+    authority.issue("tool")
+    assert asyncio.run(ping()) == [b"PONG"]
+    (tmp_path / "node.key").replace(tmp_path / "tool.key")
+    assert asyncio.run(ping()) == [b"PONG"]
 
 
 def test_tls_applies_to_all_nodes(parse: Parse) -> None:
