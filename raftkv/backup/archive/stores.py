@@ -15,6 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from raftkv.admin.connection import Reloadable
 from raftkv.backup.archive.errors import (
     AccessDenied,
     ArchiveCorrupted,
@@ -32,6 +33,12 @@ CREDENTIALS: Final = {
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
 }
+#: The variables that name a key file, which obstore reads only once.
+_KEY_FILES: Final = (
+    "GOOGLE_APPLICATION_CREDENTIALS",
+    "GOOGLE_SERVICE_ACCOUNT",
+    "GOOGLE_SERVICE_ACCOUNT_PATH",
+)
 #: Larger objects use a multipart upload. Only a huge log entry produces such an object.
 _REQUEST_BYTES_MAX: Final = 16 << 20
 #: The staging directory in which files are written before they are renamed into place.
@@ -171,6 +178,9 @@ class Bucket:
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
+        self._store = Reloadable(lambda: self._open(url), *map(os.environ.get, _KEY_FILES))
+
+    def _open(self, url: str) -> Any:
         try:
             from obstore.exceptions import BaseError
             from obstore.store import from_url
@@ -181,7 +191,7 @@ class Bucket:
         options: dict[str, Any] = {"checksum_algorithm": "SHA256"} if url.startswith("s3:") else {}
         try:
             # With `client_options`, obstore would ignore variables such as AWS_ALLOW_HTTP and AWS_TIMEOUT.
-            self._store = from_url(
+            return from_url(
                 self.url,
                 retry_config={
                     "max_retries": 8,
@@ -199,12 +209,14 @@ class Bucket:
 
     def put(self, name: str, content: bytes) -> None:
         with self._failures(f"write {name}"):
-            self._store.put(name, content, use_multipart=len(content) > _REQUEST_BYTES_MAX, max_concurrency=2)
+            self._store.current().put(
+                name, content, use_multipart=len(content) > _REQUEST_BYTES_MAX, max_concurrency=2
+            )
 
     def get(self, name: str, bytes_max: int) -> bytes:
         with self._failures(f"read {name}"):
             try:
-                response = self._store.get(name)
+                response = self._store.current().get(name)
             except FileNotFoundError:
                 raise ObjectMissing(f"{self.url}/{name}") from None
             _check_size(f"{self.url}/{name}", response.meta["size"], bytes_max)
@@ -212,23 +224,23 @@ class Bucket:
 
     def names(self, directory: str, after: str = "") -> Iterator[str]:
         with self._failures("list objects"):
-            for page in self._store.list(
+            for page in self._store.current().list(
                 directory, offset=f"{directory}/{after}" if after else None, chunk_size=1000
             ):
                 yield from (each["path"].removeprefix(f"{directory}/") for each in page)
 
     def directories(self) -> list[str]:
         with self._failures("list objects"):
-            return list(self._store.list_with_delimiter()["common_prefixes"])
+            return list(self._store.current().list_with_delimiter()["common_prefixes"])
 
     def delete(self, names: Sequence[str]) -> None:
         with self._failures("delete objects"):
             try:
-                self._store.delete(names)
+                self._store.current().delete(names)
             except FileNotFoundError:  # unlike S3, the other clouds stop at a missing object
                 for name in names:
                     with suppress(FileNotFoundError):
-                        self._store.delete(name)
+                        self._store.current().delete(name)
 
     def become_owner(self) -> None:
         """Do nothing. Switching to the archive owner's user id applies only to local directories."""
