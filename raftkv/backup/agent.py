@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import threading
@@ -48,6 +49,8 @@ _SNAPSHOT_RETRY_SECONDS_MAX: Final = 60.0
 #: Attempt limits without --follow: per step (enough to outlast an election), and to reach a common time.
 _ATTEMPTS_MAX: Final = 6
 _COMMON_TIME_ATTEMPTS_MAX: Final = 60
+#: A step that has failed for this long is reported, whatever the cause. An election takes much less time.
+_PERSISTENT_SECONDS: Final = 15.0
 #: Interval at which a persistent failure is logged again.
 _WARNING_SECONDS: Final = 60.0
 #: Grace period for archiving the remaining log after SIGTERM or SIGINT.
@@ -350,7 +353,7 @@ class _Run:
                 await asyncio.sleep(_POLL_SECONDS)
             await self._retry(archiver, archiver.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
             await self._retry(archiver, archiver.copy_log)
-            await archiver.prune()
+            await self._retry(archiver, archiver.prune, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
 
     async def _copy_remaining_log(self, archiver: Archiver) -> None:
         try:
@@ -376,6 +379,7 @@ class _Run:
         pause_s = _RETRY_SECONDS
         failures_count = 0
         warn_at_s = time.monotonic()
+        report_at_s = math.inf
         while True:
             try:
                 await step()
@@ -386,7 +390,9 @@ class _Run:
                 is_archive_failure = isinstance(failure, ArchiveError) and not isinstance(
                     failure, ArchiveBusy
                 )
-                if is_archive_failure or (isinstance(subject, Archiver) and subject.needs_first_snapshot):
+                lacks_snapshot = isinstance(subject, Archiver) and subject.needs_first_snapshot
+                report_at_s = min(report_at_s, time.monotonic() + _PERSISTENT_SECONDS)
+                if is_archive_failure or lacks_snapshot or time.monotonic() >= report_at_s:
                     self._failures[asyncio.current_task()] = self._described(subject, failure)
                 if not self._job.is_following:
                     may_retry = failures_count < _ATTEMPTS_MAX or isinstance(failure, NodeBusy)

@@ -25,7 +25,7 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.errors import ArchiveCorrupted, ArchiveError
+from raftkv.backup.archive.errors import AccessDenied, ArchiveBusy, ArchiveCorrupted, ArchiveError
 from raftkv.backup.archive.pruning import prune
 from raftkv.backup.archive.timeline import Position, Timeline, latest_timeline, reverts_before, reverts_in
 from raftkv.backup.source import (
@@ -475,7 +475,9 @@ class Archiver:
     async def prune(self) -> None:
         """Delete the group's backups that are past the retention period, if one is set.
 
-        A failure is only logged, because the backup itself is complete. The bucket may forbid deletes.
+        A continuous backup raises ArchiveError so that the caller retries, until the next snapshot is due.
+        Otherwise a failure is only logged, because the backup itself is complete. So are the two expected
+        failures: the bucket may forbid deletes, and another agent may hold the lock.
         """
         if self._job.retention_ms is None:
             return
@@ -485,6 +487,9 @@ class Archiver:
                     prune, self.cluster_archive, self._job.retention_ms, now_ms=_now_ms()
                 )
         except ArchiveError as failure:
+            is_expected = isinstance(failure, AccessDenied | ArchiveBusy)
+            if self._job.is_following and not (is_expected or self.is_snapshot_due):
+                raise
             log.warning("%s: failed to delete old backups: %s", self, failure)
             return
         for fault in pruned.faults:

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.backup import archiver
 from raftkv.backup.agent import CHECK_SECONDS, ROUND_SECONDS
 from raftkv.backup.archive import stores
 from raftkv.backup.archive.archive import LEASE_MS
-from raftkv.backup.archive.errors import AccessDenied
+from raftkv.backup.archive.errors import AccessDenied, StoreUnavailable
 from raftkv.backup.archive.timeline import format_time
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.test_backups import archived_index
@@ -59,6 +60,15 @@ class Agent:
 
     async def failure(self) -> str | None:
         return (await self.world.status(self.node)).backup_failure
+
+    async def until_failing(self, text: str) -> None:
+        """Wait until the node reports a backup failure that contains `text`, and the agent is unready."""
+
+        async def is_failing() -> bool:
+            await asyncio.sleep(1)
+            return text in str(await self.failure()) and not self.ready_file.exists()
+
+        await self.world.until(is_failing, f"the backup fails with {text!r}")
 
     def objects(self, pattern: str) -> list[Path]:
         return sorted(self.archive.glob(pattern))
@@ -287,7 +297,7 @@ async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: Worl
     new = Agent(world, await restored(world))
     await new.write("new", seconds=TAKEOVER_SECONDS)
     new_id = (await world.status(new.node)).cluster_id
-    assert f"is in use by cluster {new_id}" in await world.until(old.failure)
+    await old.until_failing(f"is in use by cluster {new_id}")
 
     lost.start()
     await world.until_healthy([survivor, lost])
@@ -309,3 +319,31 @@ async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> Non
     path.write_text("new\n")
     assert await node.call("CLIENT", "KILL", "USER", "backup") > 0
     await agent.write("after")
+
+
+@scenario
+async def test_a_later_snapshot_that_keeps_failing_is_reported(world: World) -> None:
+    """Another client's snapshot blocks the agent's. The archive works, and stays restorable."""
+    agent = await backed_up(world, "--snapshot-every=20s")
+    other = await agent.node.connect()
+    other.send([("RAFT", "BACKUP", "BEGIN")])
+    await other.receive(world.now + 10)
+    await world.event(text="only one backup at a time; retrying")
+    await agent.write("a brief failure is not reported")
+    await agent.until_failing("only one backup at a time")
+    other.send([("QUIT",)])
+    await agent.write("new")
+    await world.until(agent.ready_file.exists)
+
+
+@scenario
+async def test_failed_pruning_is_reported_and_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise StoreUnavailable("failed to delete objects")
+
+    (node,) = await world.bootstrap("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(archiver, "prune", fail)
+        agent = Agent(world, node, "--retention=1d")
+        await agent.until_failing("failed to delete objects")
+    await world.until(agent.ready_file.exists)
