@@ -66,6 +66,8 @@ def _show_summary(console: Console, fields: dict[str, Any]) -> None:
         console.print(f"backup lag: {lag_ms // 1000} s")
     for line in (*fields["problems"], *fields.get("migrations", ()), *fields["notes"]):
         console.print(line, soft_wrap=True)
+    if not fields["has_backup_agent"]:
+        console.print("no backup agent is reporting")
 
 
 def headline(status: GroupStatus) -> str:

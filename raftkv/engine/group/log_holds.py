@@ -37,6 +37,11 @@ class LogHolds:
         self.failure: str | None = None
         self._failed_name = b""
         self._failed_ns = 0
+        self._silent_at_ns = clock.now_ns()
+
+    def has_agent(self) -> bool:
+        """True if a continuous backup agent has reported its health in the last 30 seconds."""
+        return self._clock.now_ns() < self._silent_at_ns
 
     def hold(self, name: bytes, first: int) -> None:
         """Set the first log index to retain for the backup agent `name`. With 0, retain nothing for it."""
@@ -70,6 +75,7 @@ class LogHolds:
         Only one error is stored. An agent can clear another agent's error only once it is 30 seconds old.
         """
         now_ns = self._clock.now_ns()
+        self._silent_at_ns = now_ns + SILENCE_SECONDS * _SECOND_NS
         if failure or name == self._failed_name or now_ns - self._failed_ns > SILENCE_SECONDS * _SECOND_NS:
             self.failure = failure
             self._failed_name = name

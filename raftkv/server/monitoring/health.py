@@ -139,6 +139,8 @@ class GroupStatus:
     #: The age of the latest restore point. None if continuous backup is not running or is failing.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
+    #: True if a backup agent has reported to any node recently.
+    has_backup_agent: bool = False
     #: Ordered by id.
     nodes: list[NodeSummary] = field(default_factory=list)
 
@@ -226,6 +228,7 @@ def assess_group(received: Sequence[NodeReport], refusals: Mapping[str, Refusal]
         sentinel_name=latest.sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         backup_lag_ms=lag_ms,
         backup_failure=informed.backup_failure,
+        has_backup_agent=any(each.has_backup_agent for each in reports.values()),
         nodes=nodes,
     )
 

@@ -67,6 +67,8 @@ class Overview:
     #: The highest backup lag of any shard. None unless continuous backup is working for all shards.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
+    #: True if a backup agent reports to every shard that is reachable.
+    has_backup_agent: bool = False
     migrations: list[str] = field(default_factory=list)
     shards: list[ShardSummary] = field(default_factory=list)
 
@@ -160,6 +162,7 @@ def overview_of(
         failure_tolerance=failure_tolerance,
         backup_lag_ms=None if backup_failure or len(lags_ms) < len(groups) else max(lags_ms, default=None),
         backup_failure=backup_failure,
+        has_backup_agent=all(each.has_backup_agent for each in groups.values() if each.nodes),
         migrations=migrations,
         shards=summaries,
     )

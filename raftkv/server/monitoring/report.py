@@ -110,6 +110,8 @@ class NodeReport(Struct):
     backup_lag_ms: int | None = None
     #: The error reported by the backup agent, if any.
     backup_failure: str | None = None
+    #: True if a backup agent has reported to this node recently.
+    has_backup_agent: bool = False
 
     @property
     def myself(self) -> MemberReport:

@@ -106,6 +106,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
         archived_index=probe.engine.retention.holds.archived_index,
         backup_lag_ms=probe.backup_lag_ms(),
         backup_failure=probe.engine.retention.holds.failure,
+        has_backup_agent=probe.engine.retention.holds.has_agent(),
     )
 
 

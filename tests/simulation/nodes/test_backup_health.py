@@ -347,3 +347,19 @@ async def test_failed_pruning_is_reported_and_retried(world: World, monkeypatch:
         agent = Agent(world, node, "--retention=1d")
         await agent.until_failing("failed to delete objects")
     await world.until(agent.ready_file.exists)
+
+
+@scenario
+async def test_status_says_when_no_agent_is_reporting(world: World) -> None:
+    (node,) = await world.bootstrap("a")
+
+    async def lacks_agent() -> bool:
+        await asyncio.sleep(ROUND_SECONDS)
+        return "\nno backup agent is reporting\n" in (await world.cli("status", node=node, code=0)).stdout
+
+    assert await lacks_agent()
+    agent = Agent(world, node)
+    await world.until(agent.ready_file.exists)
+    assert not await lacks_agent()
+    agent.process.kill()
+    await world.until(lacks_agent)
