@@ -6,6 +6,7 @@ import json
 import sys
 import threading
 import time
+from collections import deque
 from typing import TYPE_CHECKING, Final, NoReturn, Self
 
 from raftkv.admin.reporter import BYTES, Reporter
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 EXIT_FAILURE: Final = 1
 #: Without a terminal, the interval between two lines about the same task.
 _LINE_SECONDS: Final = 5.0
+#: The number of recent reasons for waiting that are not printed again.
+_REASONS_MAX: Final = 100
 
 
 def write_result(text: str, value: object, *, is_json: bool) -> None:
@@ -53,7 +56,7 @@ class ProgressDisplay(Reporter):
         self._bar_ids: dict[str, TaskID] = {}
         #: Unfinished task -> when it began, or when its last line was written.
         self._line_times_s: dict[str, float] = {}
-        self._reasons: set[str] = set()
+        self._reasons: deque[str] = deque(maxlen=_REASONS_MAX)
 
     def __enter__(self) -> Self:
         return self
@@ -84,7 +87,7 @@ class ProgressDisplay(Reporter):
 
     def waiting(self, reason: str) -> None:
         if reason not in self._reasons:
-            self._reasons.add(reason)
+            self._reasons.append(reason)
             self.message(f"waiting: {reason}")
 
 

@@ -41,3 +41,11 @@ def test_a_terminal_gets_a_bar_and_redirected_results_stay_on_standard_output(
     assert written.out == "result\n"
     assert "[copy]" in written.err
     assert "3 of 10 keys" in written.err
+
+
+def test_old_reasons_for_waiting_are_forgotten(capsys: pytest.CaptureFixture[str]) -> None:
+    """`import --follow` can run for months."""
+    display = ProgressDisplay()
+    for number in (*range(1000), 0):
+        display.waiting(f"reason {number}")
+    assert capsys.readouterr().err.count("waiting: reason 0\n") == 2
