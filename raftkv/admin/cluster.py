@@ -105,7 +105,7 @@ class _Pool:
     idle: defaultdict[tuple[Address, Login], list[NodeClient]] = field(
         default_factory=lambda: defaultdict(list)
     )
-    #: The address at which each node last responded. A Sentinel port maps to the node's cluster port.
+    #: Maps a node's Sentinel port to its cluster port.
     redirects: dict[Address, Address] = field(default_factory=dict)
 
 
@@ -159,6 +159,7 @@ class ClusterClient:
         for connections in self._pool.idle.values():
             while connections:
                 connections.pop().close()
+        self._pool.idle.clear()
 
     def for_nodes(
         self, nodes: Iterable[Address], *, seconds_max: float = math.inf, login: Login | None = None
@@ -204,8 +205,9 @@ class ClusterClient:
             while idle:  # after a power loss, they would all time out one by one
                 idle.pop().close()
             raise
-        idle.append(connection)
-        pool.redirects[node] = connection.address
+        pool.idle[node, self.login].append(connection)  # `close` may have dropped `idle` meanwhile
+        if connection.address != node:
+            pool.redirects[node] = connection.address
         return replies
 
     async def on_node(self, node: Address, *words: Word, seconds_max: float = _REPLY_SECONDS) -> Any:

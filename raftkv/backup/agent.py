@@ -41,6 +41,8 @@ log = logging.getLogger(__name__)
 ROUND_SECONDS: Final = 5.0
 #: Interval at which the latest restore point is checked for missing objects.
 CHECK_SECONDS: Final = 30.0
+#: Interval at which idle connections are closed.
+_RECONNECT_SECONDS: Final = 3600.0
 #: Interval at which an archiver checks for pending work. The check sends no request.
 _POLL_SECONDS: Final = 0.25
 #: Initial retry delay. With --follow it doubles after each failure; the maximum applies to snapshots.
@@ -141,19 +143,24 @@ class _Run:
         stopping = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-        discovery = self._task_group.create_task(self._repeat(_CLUSTER, self._discover))
-        reporting = self._task_group.create_task(self._repeat(_CLUSTER, self._report))
-        trimming = self._task_group.create_task(_release_free_memory())
+        work = [self._repeat(_CLUSTER, self._discover), self._repeat(_CLUSTER, self._report)]
+        cleanup = [_release_free_memory(), self._release_connections()]
+        tasks = [self._task_group.create_task(each) for each in work + cleanup]
         await stopping.wait()
         # A thread blocked on the store cannot be canceled. Exiting at any point leaves the archive intact.
         timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
         timer.daemon = True
         timer.start()
-        discovery.cancel()
-        reporting.cancel()
-        trimming.cancel()
+        for task in tasks:
+            task.cancel()
         for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
             await asyncio.gather(*map(self._copy_remaining_log, self._archivers.values()))
+
+    async def _release_connections(self) -> None:
+        """Keep closing idle connections. Otherwise those to former members would stay open forever."""
+        while True:
+            await asyncio.sleep(_RECONNECT_SECONDS)
+            self._client.close()
 
     @property
     def _needs_common_time(self) -> bool:

@@ -363,3 +363,16 @@ async def test_status_says_when_no_agent_is_reporting(world: World) -> None:
     assert not await lacks_agent()
     agent.process.kill()
     await world.until(lacks_agent)
+
+
+@scenario
+async def test_connections_to_former_members_are_closed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.backup.agent._RECONNECT_SECONDS", 20)
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
+    agent = Agent(world, first)
+    await world.until(agent.ready_file.exists)
+    assert second.server.clients.connected_count
+    await world.cli("shard", "remove", "2", node=first)
+    await world.until(lambda: not second.server.clients.connected_count, "the agent has disconnected")
