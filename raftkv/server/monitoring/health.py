@@ -171,7 +171,9 @@ def assess_group(received: Sequence[NodeReport], refusals: Mapping[str, Refusal]
     heard = {each.node_id for each in latest.members if each.is_active}
     is_read_only = latest.is_refusing_writes or latest.import_source is not None
     outage = ""
-    if _spare_votes(latest, reachable_ids | heard) < 0:
+    # A leader steps down when it loses its quorum, so a follower that is current confirms one.
+    is_following = latest.is_current and latest.leader_id not in (None, latest.node_id)
+    if _spare_votes(latest, reachable_ids | heard) < 0 and not is_following:
         outage = f"no quorum, {count}"
     elif latest.repair_advice:
         outage = f"it {latest.repair_advice}"

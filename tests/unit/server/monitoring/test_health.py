@@ -147,6 +147,10 @@ def test_a_group_with_an_unresponsive_leader_is_unavailable(healthy: list[NodeRe
     assert assess_group([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).summary == summary
 
 
+def test_a_current_follower_confirms_a_quorum(healthy: list[NodeReport]) -> None:
+    assert assess_group(healthy[1:2], {}).outage == "leader (node 1) is unreachable, 1/3 voters up"
+
+
 def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
     """A corrupt node has no users, so it cannot authenticate clients."""
     leader = with_member(healthy[0], 2, is_inconsistent=True, clock_error_ms=-5000)
