@@ -41,9 +41,18 @@ class BusySender:
         self._context = Context(TcpNetwork(), TransportLimits(), limited_log, Random())
         self._links: dict[BusyTarget, Link] = {}
         self._loads_count: int | None = None
+        self._busy_ms_max = 0
+        self._check_links()
+
+    def _check_links(self) -> None:
+        """Redial silent links, periodically. A watchdog receives no `Busy`, so it assumes a busy peer."""
+        asyncio.get_running_loop().call_later(self._context.limits.ack_interval_ms / 1000, self._check_links)
+        for link in self._links.values():
+            link.check_silence(grace_ms=self._busy_ms_max)
 
     async def adopt(self, setup: WatchdogSetup) -> None:
         """Apply the secrets and TLS settings in `setup`, and connect to exactly the peers that it lists."""
+        self._busy_ms_max = setup.config.busy_ms_max
         tls = self._context.keyring.tls
         if setup.config.tls_cluster == "no":
             tls = None
@@ -64,13 +73,15 @@ class BusySender:
             )
 
     def send(self, term: int, leader_id: int) -> None:
-        """Send a `Busy` keepalive to all peers if this node is the leader, otherwise only to the leader."""
+        """Send a `Busy` keepalive to all peers, so that they do not redial their links to this node.
+
+        Only a keepalive from or to the leader concerns Raft. The others are marked with term 0.
+        """
         for target, link in self._links.items():
             node_id = target.hello.sender.node_id
             to = target.hello.to
-            if leader_id in (node_id, to):
-                link.send(encode(Busy(term, node_id, to)))
-                link.flush()
+            link.send(encode(Busy(term if leader_id in (node_id, to) else 0, node_id, to)))
+            link.flush()
 
 
 def _read_certificates(config: EngineConfig) -> Certificates | None:

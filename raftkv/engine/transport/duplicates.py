@@ -2,7 +2,7 @@
 
 A peer's id is owned by the process that this node last reached by dialing it. A different run id (a random id
 per process) means either a restart or a duplicate. Open connections do not show which, because a power loss
-leaves them half-open, and neither does inactivity, because followers send each other nothing. This node
+leaves them half-open, and neither does inactivity, because followers rarely exchange data. This node
 therefore pings the owner, and rejects the new process until the owner's connections close or a ping times
 out. If the owner is stalled, a helper process (its watchdog) responds for it.
 

@@ -50,7 +50,10 @@ CHALLENGE: Final = 6
 RESPONSE: Final = 7
 #: Has no body. A listener may send it after its WELCOME, and the dialer sends it back.
 PING: Final = 8
-_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, REQUEST, MESSAGE, CHALLENGE, RESPONSE, PING))
+#: Has no body. A listener sends it periodically while data arrives, and the dialer sends it back. Unlike the
+#: echo of a PING, its echo does not identify a duplicate node, because it may predate a restart.
+ACK: Final = 9
+_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, REQUEST, MESSAGE, CHALLENGE, RESPONSE, PING, ACK))
 #: Set in the kind if more chunks of this body follow.
 MORE: Final = 0x80
 

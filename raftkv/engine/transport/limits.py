@@ -44,6 +44,11 @@ class TransportLimits:
     unacked_ms_max: int = 4000
     #: Added to `unacked_ms_max` on channels that can fill the buffers of a peer that is too busy to read.
     busy_ms_max: int = 90_000
+    #: The interval at which a node sends ACK frames, and checks for those of its peers.
+    ack_interval_ms: int = 4000
+    #: A link is redialed after this long without an ACK frame. It spans five intervals, because those in
+    #: which a peer's long task begins and ends count as silence.
+    silent_ms_max: int = 20_000
     #: Timeout for receiving one chunk, checked whenever data arrives. With a corrupt length field, the
     #: reader would wait for bytes that never come, and mistake heartbeats for part of the body.
     frame_ms_max: int = 4000

@@ -2,6 +2,11 @@
 
 The peer sends its messages on separate connections. A message is dropped if there is no connection or the
 queue is full, which is safe because Raft retransmits messages that still matter.
+
+TCP timeouts do not detect a dead peer behind a proxy, because the proxy acknowledges all data. The peer
+therefore sends a periodic ACK frame if it has received any bytes since the previous one, and a link that gets
+no ACKs is redialed. An idle link stays open by echoing each ACK. A slow transfer stays open because part of a
+message counts as received bytes, and because ACKs travel in the otherwise unused direction.
 """
 
 from __future__ import annotations
@@ -18,6 +23,7 @@ from msgspec.structs import replace
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
+    ACK,
     CHALLENGE,
     HELLO,
     PING,
@@ -84,6 +90,8 @@ class OutgoingConnection(asyncio.Protocol):
         self._authenticator: Authenticator | None = None
         self._reader = FrameReader(frame_bytes_max=limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
+        #: The time since the last ACK frame, as counted by `check_silence`.
+        self._silent_ms = 0
         self._is_paused = False
         #: The listener's certificate, if TLS is used.
         self._certificate = b""
@@ -182,6 +190,15 @@ class OutgoingConnection(asyncio.Protocol):
         while self.send_queue.queued_bytes and not self._is_paused and self._transport is not None:
             self._transport.write(self.send_queue.take())
 
+    def check_silence(self, grace_ms: int) -> None:
+        """Count one `ack_interval_ms`, and close the connection if the peer has been silent for too long.
+
+        This counts calls instead of reading a clock, so that a local stall is not blamed on the peer.
+        """
+        self._silent_ms += self._limits.ack_interval_ms
+        if self._silent_ms >= self._limits.silent_ms_max + grace_ms:
+            self.end("the peer stopped responding")
+
     async def finish(self) -> None:
         """Close the connection gracefully, waiting up to a timeout for the write buffer to drain."""
         if self._transport is not None:
@@ -208,11 +225,14 @@ class OutgoingConnection(asyncio.Protocol):
         if self._transport is None:
             return
         if self.response.done():
-            if kind != PING:
+            if kind == ACK:
+                self._silent_ms = 0
+            elif kind != PING:
                 raise ProtocolError("unexpected frame after the handshake response")
-            # Never write between the chunks of a body. The other channels also respond to the ping.
+            # Never write between the chunks of a body. The other channels also respond to a ping, and the
+            # pending data triggers the next ACK.
             if not (self._is_paused or self.send_queue.queued_bytes or self._transport.is_closing()):
-                self._transport.write(encode_frame(PING, b""))
+                self._transport.write(encode_frame(kind, b""))
             return
         if self._authenticator is None:
             if kind != CHALLENGE:
@@ -367,6 +387,11 @@ class Link:
         """Close the current connection, if any, and reconnect."""
         if self.connection is not None:
             self.connection.end(reason)
+
+    def check_silence(self, grace_ms: int = 0) -> None:
+        """Redial after `silent_ms_max` plus `grace_ms` without an ACK. Call this every `ack_interval_ms`."""
+        if self.connection is not None:
+            self.connection.check_silence(grace_ms)
 
     def on_secrets(self) -> None:
         """After a credentials reload, reconnect if the connection's secret or TLS mode is no longer valid."""

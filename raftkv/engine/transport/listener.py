@@ -22,6 +22,7 @@ from typing import cast
 
 from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
+    ACK,
     CHALLENGE,
     HELLO,
     MESSAGE,
@@ -153,6 +154,21 @@ class Listener:
         """Return the address that a peer advertised in its handshake, or None if it is not connected."""
         connection = self._identified.get((node_id, Channel.URGENT))
         return connection.hello.address if connection and connection.hello else None
+
+    def is_busy(self, node_id: int) -> bool:
+        """True if, since `send_acks`, a peer's watchdog has sent `Busy` and the peer itself has sent nothing.
+
+        Without the second condition, frequent short stalls would hide a dead link forever.
+        """
+        connections = {channel: self._identified.get((node_id, channel)) for channel in Channel}
+        watchdog = connections.pop(BUSY)
+        is_active = any(each and each.has_new_bytes for each in connections.values())
+        return watchdog is not None and watchdog.has_new_busy and not is_active
+
+    def send_acks(self) -> None:
+        """Send an ACK on each peer connection that has received data since its last one."""
+        for connection in list(self._identified.values()):
+            connection.send_ack()
 
     def _maybe_ping(self, node_id: int) -> bool:
         """Ping each incoming connection from a peer. Return True if its main process is connected."""
@@ -312,6 +328,10 @@ class IncomingConnection(asyncio.Protocol):
         self.host = ""
         #: True once a response was sent, after which an idle connection is not an error.
         self.has_responded = False
+        #: True if any bytes have arrived since the last ACK. The handshake counts.
+        self.has_new_bytes = True
+        #: True if these bytes included a `Busy` keepalive from a watchdog.
+        self.has_new_busy = False
         self._listener = listener
         self._challenge = new_challenge()
         self.is_tls = False
@@ -388,9 +408,20 @@ class IncomingConnection(asyncio.Protocol):
 
     def ping(self) -> None:
         """Send a PING to check that the dialer is alive. If its host rebooted, this resets the connection."""
+        self._maybe_send(PING)
+
+    def send_ack(self) -> None:
+        """Confirm to the dialer that the connection works, if data has arrived since the last ACK."""
+        if self.has_new_bytes and self._maybe_send(ACK):
+            self.has_new_bytes = self.has_new_busy = False
+
+    def _maybe_send(self, kind: int) -> bool:
+        """Send an empty frame. Return False if the connection is closing or the dialer is not reading."""
         transport = self._transport
-        if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
-            transport.write(encode_frame(PING, b""))
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size():
+            return False
+        transport.write(encode_frame(kind, b""))
+        return True
 
     def _receive(self, hello: Hello, data: bytes) -> None:
         """Deliver a peer's frames to the callbacks. Raft messages are decoded and delivered as one batch."""
@@ -398,12 +429,14 @@ class IncomingConnection(asyncio.Protocol):
         sender = hello.sender.node_id
         channel = hello.channel
         messages: list[Message] = []
+        self.has_new_bytes = True
         try:
             for frame in self._reader.feed(data):
                 if frame.kind != MESSAGE:
-                    if frame.kind != PING or frame.body:
+                    if frame.kind not in (PING, ACK) or frame.body:
                         raise ProtocolError(f"received frame kind {frame.kind} instead of a message")
-                    self._listener.duplicates.on_pong(sender)
+                    if frame.kind == PING:
+                        self._listener.duplicates.on_pong(sender)
                 elif channel is not SNAPSHOT and channel is not PUBSUB:
                     message = decode(frame.body)
                     if message.sender != sender or message.to != hello.to:
@@ -411,6 +444,10 @@ class IncomingConnection(asyncio.Protocol):
                             f"unexpected message from node {message.sender} to node {message.to}"
                             f" on the link from node {sender} to node {hello.to}"
                         )
+                    if channel is BUSY:
+                        self.has_new_busy = True
+                        if not message.term:
+                            continue  # it only keeps the links open; see `BusySender.send`
                     messages.append(message)
                 elif self._transport is not None:
                     on_body = callbacks.on_pubsub if channel is PUBSUB else callbacks.on_snapshot

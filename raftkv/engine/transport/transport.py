@@ -91,7 +91,7 @@ class Peer:
         """Store the peer's four `links`, given in this order: heartbeats, log entries, snapshots, pub/sub."""
         self.address = address
         self.links = links
-        # `snapshot` is kept open like the others, not opened on demand: an idle connection costs nothing, and
+        # `snapshot` is kept open like the others, not opened on demand: an idle connection costs little, and
         # problems with it show up before a follower needs a snapshot.
         self.urgent, self.bulk, self.snapshot, self.pubsub = links
         self.urgent.on_timed_out = self._redial
@@ -159,6 +159,8 @@ class Transport:
         #: Tasks that close the links of former peers, and tasks that wait for a response.
         self._closing: set[asyncio.Task[None]] = set()
         self._requesting: set[asyncio.Task[None]] = set()
+        #: Runs `_check_links`. None before `start`.
+        self._timer: asyncio.TimerHandle | None = None
 
     async def listen(self) -> None:
         """Open the peer port. Raises OSError if it cannot be bound."""
@@ -212,6 +214,17 @@ class Transport:
         self._announced = announced
         self._origin = origin
         self.set_peers(self._peers)
+        self._check_links()
+
+    def _check_links(self) -> None:
+        """Redial silent links, except those to busy peers, and send ACKs. Repeats until `close`."""
+        interval_s = self._context.limits.ack_interval_ms / 1000
+        self._timer = asyncio.get_running_loop().call_later(interval_s, self._check_links)
+        for node_id, peer in self._linked.items():
+            if not self._listener.is_busy(node_id):
+                for link in peer.links:
+                    link.check_silence()
+        self._listener.send_acks()
 
     def set_peers(self, peers: Mapping[int, Address]) -> None:
         """Replace the peers, which must not include this node.
@@ -274,6 +287,8 @@ class Transport:
 
     async def close(self) -> None:
         """Close all connections. Pending messages are still sent if possible."""
+        if self._timer is not None:
+            self._timer.cancel()
         await self._listener.close()
         await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
 

@@ -24,6 +24,7 @@ from tests.unit.engine.transport import (
     test_pubsub_channel,
     test_rpc,
     test_secrets,
+    test_silent_links,
     test_snapshot_channel,
     test_transport,
 )
@@ -36,6 +37,7 @@ for module in (
     test_changing_peers,
     test_pubsub_channel,
     test_secrets,
+    test_silent_links,
     test_snapshot_channel,
     test_transport,
 ):

@@ -65,6 +65,12 @@ class Network:
             if host in ends and (not peers or ends <= {host, *peers}):
                 each.reset()
 
+    def black_hole(self, host: Host) -> None:
+        """Silence a host's open connections forever, without closing them, as a proxy can. New ones work."""
+        for each in self._sockets:
+            if host in (each.host, each.peer.host):
+                each.is_black_hole = True
+
     def register(self, name: str) -> str:
         """Give a name a new IP address, and return it."""
         self.names[name] = next(self._ips)
@@ -158,6 +164,7 @@ class _Socket:
 
     def __init__(self, network: Network, loop: EventLoop, address: Address) -> None:
         self.host = loop.process.host
+        self.is_black_hole = False
         self._network = network
         self._kernel = network._kernel
         self._loop = loop
@@ -218,7 +225,7 @@ class _Socket:
         self._kernel.call_later(seconds, self.peer.notify)
 
     def _receive(self) -> None:
-        if not self._is_open or (self.peer.host, self.host) in self._network._cuts:
+        if not self._is_open or self.is_black_hole or (self.peer.host, self.host) in self._network._cuts:
             return
         stream = self.stream
         if not (stream.is_reading() or stream.is_closing()):

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raftkv.engine.transport.frames import (
+    ACK,
     CHALLENGE,
     HELLO,
     MESSAGE,
@@ -136,7 +137,7 @@ def test_raft_messages_on_the_snapshot_channel_are_not_decoded(with_net: WithNet
         assert node.received == []
         writer.write(encode_frame(WELCOME, b""))
         responses = FrameReader(frame_bytes_max=1 << 14).feed(await reader.read(-1))
-        assert [frame.kind for frame in responses] == [CHALLENGE, WELCOME]
+        assert [frame.kind for frame in responses if frame.kind != ACK] == [CHALLENGE, WELCOME]
         writer.close()
 
     with_net(body)
