@@ -443,7 +443,11 @@ def container_of_pod(
     volumes, read_only = {}, {}
     for mount in container["volumeMounts"]:
         directory = root / name / mount["name"]
-        if not directory.exists() and (secret := secret_of.get(mount["name"])):
+        secret = secret_of.get(mount["name"])
+        if secret and ("Secret", secret["secretName"]) not in installed:
+            assert secret.get("optional"), f"{name} cannot start without the Secret {secret['secretName']}"
+            directory = root / "empty"
+        elif secret and not directory.exists():
             data = installed["Secret", secret["secretName"]]["data"]
             data = {item["path"]: data[item["key"]] for item in secret.get("items", ())} or data
             files = {key: base64.b64decode(value).decode() for key, value in data.items()}
@@ -600,6 +604,24 @@ def test_chart_restarts_no_node_for_users_or_a_third_shard() -> None:
     after = rendered("shards=3", *WITH_USERS)
     for name in ("raftkv", "raftkv-shard2"):
         assert before["StatefulSet", name] == after["StatefulSet", name]
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+@pytest.mark.needs_tool("helm")
+def test_the_hook_needs_the_secrets_only_for_a_running_cluster(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """Argo CD and parent charts create their Secrets after the hook has run."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    release = Release(["raftkv-1"], tmp_path)
+    assert release.maybe_upgrade("existingSecret=later")
+    assert not release.maybe_upgrade("existingSecret=misspelled")
+    assert release.maybe_upgrade("replicas=0")
+    assert release.maybe_upgrade("tls.secret=later")
+    for workload in (("StatefulSet", "raftkv"), ("Job", "raftkv-setup")):
+        assert "optional" not in json.dumps(pod_of(release.installed[workload])["spec"]["volumes"])
 
 
 @pytest.mark.needs_tool("bwrap")

@@ -5,7 +5,14 @@ refuse() {
     exit 1
 }
 
-raftkv check-config
+# Secrets that belong to the same release are created after this hook, so their mounts may be empty.
+if [[ $(ls /etc/raftkv) && ($TLS == false || $(ls /etc/raftkv-tls)) ]]; then
+    raftkv check-config
+elif ((${INSTALLED_REPLICAS:-0} > 0)); then
+    refuse "a Secret is missing or empty; check existingSecret and tls.secret, or create the Secret first"
+else
+    echo "skipping the settings check, because a Secret does not exist yet"
+fi
 if [[ ! -v INSTALLED_REPLICAS ]]; then exit 0; fi
 
 if [[ $TLS != "$INSTALLED_TLS" ]] && ((INSTALLED_REPLICAS > 0)); then

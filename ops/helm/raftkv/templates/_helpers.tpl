@@ -66,7 +66,7 @@ labels:
   {{- include "raftkv.labels" . | nindent 2 }}
 {{- end }}
 
-{{/* Common pod fields. Callers can append volumes. */}}
+{{/* Common pod fields. Callers can append volumes, and add `optionalSecrets` to the context. */}}
 {{- define "raftkv.pod" -}}
 {{- /* Otherwise each Service named raftkv... adds variables that look like settings. */ -}}
 enableServiceLinks: false
@@ -80,12 +80,15 @@ securityContext: {{ toJson .Values.podSecurityContext }}
 volumes:
   {{- with .Values.tls.secret }}
   - name: tls
-    secret: {secretName: {{ quote . }}, defaultMode: 0440}
+    secret: {secretName: {{ quote . }}, defaultMode: 0440{{ if $.optionalSecrets }}, optional: true{{ end }}}
   {{- end }}
   - name: secrets
     secret:
       secretName: {{ include "raftkv.secret" . | quote }}
       defaultMode: 0440
+      {{- if .optionalSecrets }}
+      optional: true
+      {{- end }}
 {{- end }}
 
 {{/* Common container fields. Callers can append mounts. */}}

@@ -29,7 +29,7 @@ spec:
         {{- include "raftkv.labels" . | nindent 8 }}
         app.kubernetes.io/component: prepare
     spec:
-      {{- include "raftkv.pod" . | nindent 6 }}
+      {{- include "raftkv.pod" (dict "Values" .Values "Release" .Release "optionalSecrets" true) | nindent 6 }}
       restartPolicy: Never
       containers:
         {{- include "raftkv.script" (list . "prepare") | nindent 8 }}
