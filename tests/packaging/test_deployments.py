@@ -606,6 +606,30 @@ def test_chart_restarts_no_node_for_users_or_a_third_shard() -> None:
         assert before["StatefulSet", name] == after["StatefulSet", name]
 
 
+@pytest.mark.needs_tool("helm")
+@pytest.mark.parametrize(("value", "field"), [("podLabels", "labels"), ("podAnnotations", "annotations")])
+def test_pod_metadata_reaches_all_pods_and_jobs_can_override_it(value: str, field: str) -> None:
+    objects = rendered(
+        *WITH_USERS,
+        f"{value}.team=shop,{value}.sidecar=on,{value}.mesh=a,jobs.{value}.sidecar=off,jobs.{value}.mesh=",
+        r"podLabels.app\.kubernetes\.io/name=other,jobs.podLabels.app\.kubernetes\.io/name=other",
+    )
+    found = {}
+    for (kind, name), each in objects.items():
+        if kind in ("Pod", "Job", "Deployment", "StatefulSet"):
+            metadata = pod_of(each)["metadata"]
+            assert metadata["labels"]["app.kubernetes.io/name"] == "raftkv", "the selectors need this label"
+            found[name] = [metadata.get(field, {}).get(key) for key in ("team", "sidecar", "mesh")]
+    assert found == {
+        "raftkv": ["shop", "on", "a"],
+        "raftkv-backup": ["shop", "on", "a"],
+        "raftkv-prepare": ["shop", "off", ""],
+        "raftkv-setup": ["shop", "off", ""],
+        "raftkv-test": ["shop", "off", ""],
+    }
+    assert objects["Pod", "raftkv-test"]["metadata"]["annotations"]["helm.sh/hook"] == "test"
+
+
 @pytest.mark.needs_tool("bwrap")
 @pytest.mark.needs_tool("tini")
 @pytest.mark.needs_tool("helm")

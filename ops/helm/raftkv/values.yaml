@@ -94,11 +94,11 @@ terminationGracePeriodSeconds: 3600
 minReadySeconds: 10
 
 # Applied to node pods.
-podAnnotations: {}
-podLabels: {}
 priorityClassName: ""
 
 # Applied to all pods.
+podAnnotations: {}
+podLabels: {}
 nodeSelector: {}
 tolerations: []
 # On OpenShift, set the three IDs to null, because they are assigned automatically.
@@ -109,3 +109,8 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
+
+# Overrides individual annotations and labels for the jobs and the test pod, for example to opt out of a sidecar.
+jobs:
+  podAnnotations: {}
+  podLabels: {}

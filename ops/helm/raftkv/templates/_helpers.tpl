@@ -66,6 +66,20 @@ labels:
   {{- include "raftkv.labels" . | nindent 2 }}
 {{- end }}
 
+{{/* The labels and annotations of a pod other than a node. Takes (list $ COMPONENT). The chart's own keys win. */}}
+{{- define "raftkv.podMetadata" -}}
+{{- $root := first . -}}
+{{- $component := last . -}}
+{{- $pod := pick $root.Values "podLabels" "podAnnotations" | deepCopy -}}
+{{- if ne $component "backup" }}{{ $pod = mergeOverwrite $pod ($root.Values.jobs | default dict) }}{{ end -}}
+{{- $labels := set (include "raftkv.labels" $root | fromYaml) "app.kubernetes.io/component" $component -}}
+{{- $annotations := eq $component "test" | ternary (dict "helm.sh/hook" "test") dict -}}
+labels: {{ merge $labels $pod.podLabels | toJson }}
+{{- with merge $annotations ($pod.podAnnotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/* Common pod fields. Callers can append volumes, and add `optionalSecrets` to the context. */}}
 {{- define "raftkv.pod" -}}
 {{- /* Otherwise each Service named raftkv... adds variables that look like settings. */ -}}

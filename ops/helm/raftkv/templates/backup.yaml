@@ -15,9 +15,7 @@ spec:
       app.kubernetes.io/component: backup
   template:
     metadata:
-      labels:
-        {{- include "raftkv.labels" . | nindent 8 }}
-        app.kubernetes.io/component: backup
+      {{- include "raftkv.podMetadata" (list . "backup") | nindent 6 }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
             items: [{key: backup.password, path: requirepass}]

@@ -25,9 +25,7 @@ spec:
   activeDeadlineSeconds: 280
   template:
     metadata:
-      labels:
-        {{- include "raftkv.labels" . | nindent 8 }}
-        app.kubernetes.io/component: prepare
+      {{- include "raftkv.podMetadata" (list . "prepare") | nindent 6 }}
     spec:
       {{- include "raftkv.pod" (dict "Values" .Values "Release" .Release "optionalSecrets" true) | nindent 6 }}
       restartPolicy: Never
@@ -55,9 +53,7 @@ spec:
   backoffLimit: 100
   template:
     metadata:
-      labels:
-        {{- include "raftkv.labels" . | nindent 8 }}
-        app.kubernetes.io/component: setup
+      {{- include "raftkv.podMetadata" (list . "setup") | nindent 6 }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       restartPolicy: OnFailure
@@ -77,10 +73,9 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-test
-  {{- include "raftkv.metadata" . | nindent 2 }}
-    app.kubernetes.io/component: test
-  annotations:
-    helm.sh/hook: test
+  namespace: {{ quote .Release.Namespace }}
+  {{- /* This includes the annotation that makes the pod a test hook. */}}
+  {{- include "raftkv.podMetadata" (list . "test") | nindent 2 }}
 spec:
   {{- include "raftkv.pod" . | nindent 2 }}
   restartPolicy: Never
