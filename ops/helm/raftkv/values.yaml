@@ -23,7 +23,8 @@ tls:
   # A Secret with tls.crt, tls.key and ca.crt. Enables TLS on all ports.
   secret: ""
 
-# The persistent volume for each node. These values cannot be changed after installation.
+# The persistent volume for each node. An upgrade alone cannot change these values;
+# see docs/operate/kubernetes.md#expand-the-volumes.
 storage:
   size: 10Gi
   # Leave empty to use the default storage class.
