@@ -1,12 +1,14 @@
 """Collects the status of one Raft group.
 
-Sends RAFT INFO JSON to every node and assesses the group's health from the reports. A node that times out is
-reported as unreachable; stale reports are never reused.
+Sends RAFT INFO JSON to every node and assesses the group's health from the reports. If a node does not
+respond, the others fetch its report over the peer network, as they do for /v1/status. The result is therefore
+correct through a tunnel to one node, and also if the first node is partitioned from the others.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from raftkv.admin.cluster import ClusterClient, combined
 from raftkv.admin.connection import (
@@ -22,7 +24,7 @@ from raftkv.server.monitoring.health import (
     Refusal,
     assess_group,
 )
-from raftkv.server.monitoring.report import NodeReport
+from raftkv.server.monitoring.report import ADDRESS_KINDS, NodeReport
 
 #: Timeout for a node's reply.
 REPLY_SECONDS_MAX = 2.0
@@ -38,7 +40,7 @@ _REFUSALS: dict[type[BaseException], Refusal] = {
 class Reports:
     """The status reports collected from a Raft group, and the error for each node that did not send one."""
 
-    reports: list[NodeReport]
+    reports: dict[Address, NodeReport]
     failures: dict[Address, NodeUnavailable]
 
     @property
@@ -58,7 +60,7 @@ async def fetch_group_status(cluster: ClusterClient) -> GroupStatus:
     found = await collect_reports(cluster)
     if not found.reports:
         raise combined(found.failures.values())
-    status = assess_group(found.reports, found.refusals)
+    status = assess_group(await complete_reports(cluster, found), found.refusals)
     return replace(status, problems=status.problems + found.join_reasons)
 
 
@@ -81,4 +83,27 @@ async def collect_reports(cluster: ClusterClient) -> Reports:
         members = [each for report in of_group.values() for each in report.members]
         named = {Address(each.host, each.port) for each in members if each.node_id not in of_group}
         pending = sorted(named - reports.keys() - failures.keys(), key=str)
-    return Reports(list(reports.values()), failures)
+    return Reports(reports, failures)
+
+
+async def complete_reports(cluster: ClusterClient, found: Reports, shard: int = 0) -> list[NodeReport]:
+    """Return the reports in `found`, and those that other nodes can relay. Report each connection error.
+
+    If `found` is from another shard than the client's nodes, `shard` is its number.
+    """
+    reports = {(each.cluster_id, each.node_id): each for each in found.reports.values()}
+    if found.failures:
+        relayed, failures = await cluster.for_nodes(found.reports or cluster.nodes).on_all(
+            *("RAFT", "INFO", "JSON", "PEERS", 0 if found.reports else shard),
+            reply_type=list[NodeReport],
+            seconds_max=2 * REPLY_SECONDS_MAX,
+            is_sufficient=lambda _reports: False,
+        )
+        for failure in (found.failures | failures).values():
+            cluster.reporter.message(f"raftkv: warning: {failure}")
+        for report in chain.from_iterable(relayed.values()):
+            reports.setdefault((report.cluster_id, report.node_id), report)
+            if cluster.tls:  # unlike a report for a TLS client, it lists the plaintext ports
+                for member in report.members:
+                    member.port = member.ports[list(ADDRESS_KINDS).index("tls")] or member.port
+    return list(reports.values())

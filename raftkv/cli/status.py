@@ -29,7 +29,8 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     """Print cluster status. Return True if reads and writes work. Raises AdminError if no node responds."""
 
     async def fetch(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
-        group = await fetch_group_status(cluster)
+        # The client has discarded the given nodes that failed, but their errors must be printed too.
+        group = await fetch_group_status(cluster.for_nodes([*cluster.nodes, *options.addresses]))
         if not group.shard:
             return group, None
         from raftkv.admin.shards.status import sharded_overview

@@ -25,6 +25,7 @@ from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import Statistics
 from raftkv.server.json import commands as json
 from raftkv.server.monitoring import info, latency, memory
+from raftkv.server.monitoring.collector import ReportRelay
 from raftkv.server.monitoring.observer import Observer
 from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.rdb import commands as dump
@@ -167,6 +168,7 @@ class Server(CoreServer):
             Engine: self.engine,
             Executor: self.executor,
             NodeProbe: self.probe,
+            ReportRelay: ReportRelay(self.probe),
             Statistics: observer.statistics,
             Exports: Exports(resources.disks, resources.snapshots.outgoing),
             Shards: self.shards,

@@ -9,12 +9,8 @@ import asyncio
 from contextlib import suppress
 
 from raftkv.admin.cluster import ClusterClient, decode_reply
-from raftkv.admin.connection import (
-    Address,
-    AdminError,
-    Refused,
-)
-from raftkv.admin.status import REPLY_SECONDS_MAX, collect_reports, fetch_group_status
+from raftkv.admin.connection import Address, AdminError, NodeUnavailable, Refused
+from raftkv.admin.status import REPLY_SECONDS_MAX, collect_reports, complete_reports, fetch_group_status
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.status import ErrorCode
 from raftkv.server.monitoring.health import GroupStatus, NodeSummary
@@ -53,16 +49,20 @@ async def fetch_overview(cluster: ClusterClient, own: GroupStatus | None = None)
 
     # A corrupt node has no slot table.
     intact = [node for node in own.nodes if node.role and not node.corruption]
-    view = await ask(
-        address_of(intact[0]) if intact and any(node.corruption for node in own.nodes) else cluster.node
-    )
+    view = None
+    if any(node.corruption for node in own.nodes):
+        for node in intact:
+            with suppress(NodeUnavailable):  # its report was relayed, and the error is already printed
+                view = view or await ask(address_of(node))
+    view = view or await ask(cluster.node)
     groups = {view.own_number: own}
     answers = {}
 
     async def ask_shard(shard: ShardState) -> None:
         if shard.number not in groups:
             found = await collect_reports(cluster.for_nodes(Address(*node) for node in shard.nodes))
-            groups[shard.number] = assess_shard(shard, found.reports, found.refusals)
+            reports = await complete_reports(cluster, found, shard.number)
+            groups[shard.number] = assess_shard(shard, reports, found.refusals)
         group = groups[shard.number]
         if group.serves_reads:
             leader = next(node for node in group.nodes if node.id == group.leader)

@@ -170,7 +170,7 @@ class Supervisor:
             found = await collect_reports(cluster)
         for reason in found.join_reasons:
             self._on_waiting(reason)
-        status = assess_group(found.reports, found.refusals)
+        status = assess_group(list(found.reports.values()), found.refusals)
         by_id = {node.id: node for node in status.nodes}
         by_address = {node.address: node for node in status.nodes}  # the latest member at each address
         leader = status.leader

@@ -14,6 +14,7 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
 from raftkv.server.admin.backup import on_backup
+from raftkv.server.core.clients.tasks import wait_until
 from raftkv.server.core.command_table import CommandSpec, Needs, Sliced, SlicedWork, integer_of
 from raftkv.server.core.commands.connection.config import on_raft_config
 from raftkv.server.core.commands.specs import command, container
@@ -32,6 +33,7 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.status import member_name
+from raftkv.server.monitoring.collector import ReportRelay
 from raftkv.server.monitoring.info import Fields, InfoReport, section_text, text_of
 from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.monitoring.reporter import node_report
@@ -149,14 +151,22 @@ async def on_defrag(engine: Engine, session: Session, _args: list[bytes]) -> Rep
     return await complete(session, engine.compactor.defragment(), timeout_ms=0)
 
 
-def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
+async def on_info(relay: ReportRelay, session: Session, args: list[bytes]) -> Reply:
     """RAFT INFO: return the Raft section of INFO, plus sections on membership, the log and snapshots.
 
-    With JSON, return the node's `NodeReport` instead.
+    With JSON, return the node's `NodeReport` instead. With `JSON PEERS shard`, return the reports that the
+    node gets from that other shard over the peer network, or from its own peers if `shard` is 0.
     """
-    if len(args) > 2:
-        is_json = len(args) == 3 and args[2].lower() == b"json"
-        return json.encode(node_report(probe, session)) if is_json else SYNTAX_ERROR
+    probe = relay.probe
+    options = [arg.lower() for arg in args[2:]]
+    if options[:-1] == [b"json", b"peers"]:
+        fetch = relay.fetch(integer_of(args[4], least=0))
+        try:
+            return await wait_until(lambda: json.encode(fetch.result()) if fetch.done() else None)
+        except TimeoutError:
+            return try_again("the other nodes have not responded yet")
+    if options:
+        return json.encode(node_report(probe, session)) if options == [b"json"] else SYNTAX_ERROR
     report = InfoReport(probe, session)
     sections = {
         "Membership": _membership(report.status),
@@ -281,7 +291,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         command(
             "raft|info",
             -2,
-            Needs(NodeProbe, on_info),
+            Needs(ReportRelay, on_info),
             "noscript loading stale",
             "dangerous",
             traits=["before_users"],

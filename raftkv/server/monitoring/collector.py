@@ -144,23 +144,41 @@ class StatusCollector(logging.Handler):
         return await self._activities.get(fetch)
 
 
-def _peers_of(probe: NodeProbe) -> Iterable[Address]:
+class ReportRelay:
+    """Fetches the status reports of other nodes for a client that cannot reach them."""
+
+    def __init__(self, probe: NodeProbe) -> None:
+        self.probe = probe
+        #: The running fetches by shard number. Clients share them, which bounds the peer connections.
+        self._fetches: dict[int, asyncio.Task[list[NodeReport]]] = {}
+
+    def fetch(self, shard: int) -> asyncio.Task[list[NodeReport]]:
+        """Return a task that fetches the reports of a shard, or of this node's peers if `shard` is 0."""
+        if shard not in self._fetches:
+            addresses = _peers_of(self.probe, shard)
+            self._fetches[shard] = asyncio.create_task(_fetch_all(self.probe, addresses, b"", NodeReport))
+            self._fetches[shard].add_done_callback(lambda _task: self._fetches.pop(shard))
+        return self._fetches[shard]
+
+
+def _peers_of(probe: NodeProbe, shard: int = 0) -> Iterable[Address]:
+    """Return the peer addresses of another shard's nodes, or of this node's peers if `shard` is 0."""
+    if shard:
+        known = probe.shards.map.others().get(shard)
+        return [(each.node.peer_host, each.node.peer_port) for each in known.members] if known else []
     return probe.engine.address_book.peer_addresses(probe.engine.group.core.membership.member_ids).values()
 
 
 async def _fetch_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
     """Query the other shards. Return the cluster topology, and each other shard's health by shard number."""
     view = cluster_view(probe.shards, probe.node, is_tls=False)
-    known = probe.shards.map.others()
     groups = {}
     pending = (shard for shard in view.shards if shard.number != view.own_number)
 
     async def fetch_pending() -> None:
         for shard in pending:
-            addresses = [(each.node.peer_host, each.node.peer_port) for each in known[shard.number].members]
-            groups[shard.number] = assess_shard(
-                shard, await _fetch_all(probe, addresses, b"", NodeReport), {}
-            )
+            reports = await _fetch_all(probe, _peers_of(probe, shard.number), b"", NodeReport)
+            groups[shard.number] = assess_shard(shard, reports, {})
 
     await asyncio.gather(*(fetch_pending() for _ in range(_CONCURRENT_SHARDS_MAX)))
     return view, groups

@@ -24,7 +24,8 @@ async def shard(world: World, node: Machine, *words: object, code: int = 0) -> s
 
 async def listed(world: World, node: Machine, column: str) -> list[Any]:
     """Return one column of `raftkv shard list`."""
-    return [row[column] for row in json.loads(await shard(world, node, "list", "--json"))]
+    done = await world.cli("shard", "list", "--json", node=node)
+    return [row[column] for row in json.loads(done.stdout)]
 
 
 async def until_listed(world: World, node: Machine, column: str, values: list[Any]) -> None:

@@ -256,7 +256,7 @@ async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(wor
 
 async def status(world: World, node: Machine, *, code: int) -> str:
     done = await world.cli("status", node=node, code=code)
-    assert done.stderr == ""
+    assert all(line.startswith("raftkv: warning: ") for line in done.stderr.splitlines())
     return done.stdout
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from raftkv.admin.connection import Address
 from raftkv.server.monitoring.health import GroupStatus, NodeSummary
+from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.reporter import node_report
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_port_run
@@ -20,6 +21,10 @@ CLUSTER_ID = "0123456789abcdef0123456789abcdef"
 
 def replies_of(node_id: int, places: dict[int, Address], *, role: str, leader: int) -> list[bytes]:
     """Return the reply to RAFT INFO JSON of a voter, as the only item of a list."""
+    return [bulk(msgspec.json.encode(report_of(node_id, places, role=role, leader=leader)).decode())]
+
+
+def report_of(node_id: int, places: dict[int, Address], *, role: str, leader: int) -> NodeReport:
     report = node_report(single_node().server.probe)
     report.members = [
         msgspec.structs.replace(
@@ -33,7 +38,7 @@ def replies_of(node_id: int, places: dict[int, Address], *, role: str, leader: i
     report.leader_id = leader or None
     report.release = f"0.2.{node_id}"
     report.cluster_version_held_back_by = "node 3 (not connected)"
-    return [bulk(msgspec.json.encode(report).decode())]
+    return report
 
 
 def places_of(count: int) -> dict[int, Address]:

@@ -5,17 +5,23 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
+import ssl
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from msgspec import json
 from rich.console import Console
 
 from raftkv.admin import status as status_module
+from raftkv.admin.addresses import client_context
 from raftkv.admin.connection import Address, Login, NodeUnavailable
 from raftkv.cli.status import changes, headline, releases, table_of
 from raftkv.server.monitoring.health import GroupStatus
 from tests.support.admin import status_at
-from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
+from tests.support.certificates import Authority
+from tests.support.wire import bulk
+from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of, report_of
 
 
 def test_every_member_is_queried_for_its_own_status() -> None:
@@ -35,6 +41,33 @@ def test_every_member_is_queried_for_its_own_status() -> None:
     assert releases(status) == "raftkv 0.2.1 on node 1; raftkv 0.2.2 on node 2"
     assert headline(status).endswith("   cluster version 1, held back by node 3 (not connected)")
     assert status.is_serving
+
+
+def test_a_relayed_report_shows_tls_ports_to_a_tls_client(tmp_path: Path) -> None:
+    """Only the follower is reachable. The leader's report lists plaintext ports, as all peer reports do."""
+    places = places_of(2)
+    leader = report_of(2, places, role="leader", leader=2)
+    for member in leader.members:
+        member.ports = (0, 0, 0, 0, member.port)
+        member.port = 1
+    replies = [report_of(1, places, role="follower", leader=2), [leader]]
+    authority = Authority(tmp_path)
+    files = authority.issue()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files["tls_cert_file"], files["tls_key_file"])
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for reply in replies:
+            await reader.readuntil(b"JSON\r\n")
+            writer.write(bulk(json.encode(reply).decode()))
+        writer.transport.abort()
+
+    async def ask() -> GroupStatus:
+        async with await asyncio.start_server(serve, "127.0.0.1", places[1].port, ssl=context):
+            return await status_at(replace(places[1], tls=client_context(authority.path)), login=Login())
+
+    rows = [(each.address, each.state) for each in asyncio.run(ask()).nodes]
+    assert rows == [(str(places[1]), "follower"), (str(places[2]), "leader")]
 
 
 def test_answer_of_another_node_is_not_counted() -> None:
