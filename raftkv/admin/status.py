@@ -7,6 +7,7 @@ correct through a tunnel to one node, and also if the first node is partitioned 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import chain
 
@@ -70,12 +71,7 @@ async def collect_reports(cluster: ClusterClient) -> Reports:
     failures: dict[Address, NodeUnavailable] = {}
     pending = cluster.nodes
     while pending:
-        answered, failed = await cluster.for_nodes(pending).on_all(
-            *("RAFT", "INFO", "JSON"),
-            reply_type=NodeReport,
-            seconds_max=REPLY_SECONDS_MAX,
-            is_sufficient=lambda _report: False,
-        )
+        answered, failed = await _ask_for_reports(cluster, pending)
         reports |= answered
         failures |= failed
         cluster_id = next((each.cluster_id for each in reports.values()), None)
@@ -86,6 +82,17 @@ async def collect_reports(cluster: ClusterClient) -> Reports:
     return Reports(reports, failures)
 
 
+async def _ask_for_reports(
+    cluster: ClusterClient, nodes: Iterable[Address]
+) -> tuple[dict[Address, NodeReport], dict[Address, NodeUnavailable]]:
+    return await cluster.for_nodes(nodes).on_all(
+        *("RAFT", "INFO", "JSON"),
+        reply_type=NodeReport,
+        seconds_max=REPLY_SECONDS_MAX,
+        is_sufficient=lambda _report: False,
+    )
+
+
 async def complete_reports(cluster: ClusterClient, found: Reports, shard: int = 0) -> list[NodeReport]:
     """Return the reports in `found`, and those that other nodes can relay. Report each connection error.
 
@@ -93,6 +100,9 @@ async def complete_reports(cluster: ClusterClient, found: Reports, shard: int = 
     """
     reports = {(each.cluster_id, each.node_id): each for each in found.reports.values()}
     if found.failures:
+        if found.reports:  # after a timeout they are outdated, which would look like replication lag
+            fresh, _ = await _ask_for_reports(cluster, found.reports)
+            reports |= {(each.cluster_id, each.node_id): each for each in fresh.values()}
         relayed, failures = await cluster.for_nodes(found.reports or cluster.nodes).on_all(
             *("RAFT", "INFO", "JSON", "PEERS", 0 if found.reports else shard),
             reply_type=list[NodeReport],

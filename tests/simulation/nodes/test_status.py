@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
+from raftkv.server.monitoring import health
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import fill, until_status_says
 from tests.simulation.nodes.test_replacement import corrupt_and_read
@@ -35,6 +38,19 @@ async def test_any_one_node_shows_the_health_of_the_cluster(world: World) -> Non
     await world.event("no_quorum", on=follower)
     summary = await summary_at(world, follower, [leader, other], code=3)
     assert summary == "Unavailable: no quorum, 1/3 voters up"
+
+
+@scenario
+async def test_writes_during_a_connection_timeout_are_not_lag(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "_LAG_MAX", 10)
+    leader, follower, other = await world.bootstrap()
+    summary = asyncio.create_task(summary_at(world, follower, [leader, other]))
+    while not summary.done():
+        await world.write(leader)
+        await asyncio.sleep(0.05)
+    assert summary.result().startswith("Healthy")
 
 
 @scenario
