@@ -88,6 +88,8 @@ class Compactor:
             self._request_flush()
         if not self._second.maybe_advance():
             return
+        if self._disks.kv_store.is_compaction_overdue():
+            self._request_flush()
         is_low = self._disks.space.is_low
         if is_low or self._is_group_low_on_space():
             self._pressure_index = self._log.last_index

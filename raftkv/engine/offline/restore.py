@@ -67,6 +67,8 @@ def restoring(
 
 def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
     """Write the overlay's pending rows and the log position `applied` to `store`. Retries write stalls."""
+    if store.is_compaction_overdue():
+        flush_rows(store)
     while True:
         try:
             overlay.write(applied)

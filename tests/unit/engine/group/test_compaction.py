@@ -23,7 +23,7 @@ class Group:
         self.written_bytes = self.free_bytes = 0
         #: Numbers of deleted rows in memory, and in the tables.
         self.unflushed_count = self.tombstones_count = 0
-        self.has_unflushed_range = False
+        self.has_unflushed_range = self.is_overdue = False
         self.skipping_ns_per_second = 0
         #: The operations performed on the state.
         self.calls: list[str] = []
@@ -52,6 +52,9 @@ class Group:
     def compact_state(self) -> bool:
         self.calls.append("compact")
         return not self.is_low
+
+    def is_compaction_overdue(self) -> bool:
+        return self.is_overdue
 
     def take_skipping_ns(self) -> int:
         return self.skipping_ns_per_second
@@ -199,3 +202,10 @@ def test_a_repeated_request_joins_the_defragmentation_and_gets_its_outcome() -> 
     jobs.pop()()
     assert first() == repeated() == Succeeded(0)
     assert "disk space ran low" in later().reason
+
+
+def test_an_overdue_compaction_is_resumed_with_a_flush() -> None:
+    group = Group()
+    group.is_overdue = True
+    group.pass_second()
+    assert group.calls == ["flush"]

@@ -640,3 +640,55 @@ def test_verification_and_snapshots_tolerate_a_new_manifest(
     assert len(manifests) == count
     wait_until(lambda: len(list(path.glob("MANIFEST-*"))) == 1, "the deletion of old MANIFEST files")
     store.close()
+
+
+# -- short-lived keys ----------------------------------------------------------------------------------
+
+
+def table(level: int, size_mb: int, tombstones: int = 0) -> dict[str, int]:
+    return {"level": level, "size": size_mb << 20, "num_deletions": tombstones}
+
+
+@pytest.mark.parametrize(
+    ("tables", "tombstones", "is_delayed"),
+    [
+        pytest.param([table(6, 1000)], 100_000, True, id="locks next to a large state"),
+        pytest.param([table(6, 1000), table(0, 2, 100_000)], 0, True, id="locks of an earlier flush"),
+        pytest.param([table(6, 1000)], 1000, False, id="few tombstones"),
+        pytest.param([table(6, 20)], 100_000, False, id="a small state"),
+        pytest.param([], 100_000, False, id="an empty state"),
+        pytest.param([table(6, 1000), *[table(0, 2)] * 15], 100_000, False, id="many files in level 0"),
+        pytest.param([table(6, 1000), table(0, 64)], 100_000, False, id="much data in level 0"),
+        pytest.param([table(6, 1000), table(5, 700)], 100_000, False, id="compactions are behind"),
+    ],
+)
+def test_when_tombstones_delay_compactions(
+    tables: list[dict[str, int]], tombstones: int, is_delayed: bool
+) -> None:
+    assert kv_store.should_delay_compactions(tables, tombstones) is is_delayed
+
+
+@pytest.fixture
+def delaying(store: KvStore) -> KvStore:
+    """Return a store that has flushed enough tombstones to delay its compactions."""
+    put_and_flush(store, {b"\x02%d" % number: os.urandom(100_000) for number in range(20)})
+    put_and_flush(store, dict.fromkeys(b"\x02%d lock" % number for number in range(2000)))
+    return store
+
+
+def test_delayed_compactions_resume_when_level_0_is_full(delaying: KvStore) -> None:
+    while len(delaying._table_names()) < 16:
+        assert not delaying.is_compaction_overdue()
+        assert delaying.applied.index < 20, "level 0 was compacted"
+        delaying.write(dict(ROWS), [], AppliedState(delaying.applied.index + 1, 1))
+        delaying._database.flush()  # as when the write buffer is full
+    assert delaying.is_compaction_overdue()
+    delaying.flush()
+    wait_until(lambda: len(delaying._table_names()) < 4, "a compaction")
+
+
+def test_a_range_deletion_ends_the_delay(delaying: KvStore) -> None:
+    put_and_flush(delaying, dict(ROWS))
+    delaying.write({}, [(b"\x02", b"\x03")], AppliedState(9, 1))
+    delaying.flush()
+    wait_until(lambda: delaying.table_bytes() < 100_000, "a compaction")
