@@ -18,6 +18,7 @@ Deleting a few large values triggers none of this, so an operator can request a 
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -78,6 +79,8 @@ class Compactor:
         self._pressure_index = self._compacted_index = 0
         #: The running `defragment` operation.
         self._defragmentation: Operation | None = None
+        #: Stops that operation, because an incoming snapshot would have to wait for it.
+        self._canceled = threading.Event()
 
     def on_tick(self) -> None:
         """Once a second, start a flush or a compaction if one is due."""
@@ -88,6 +91,8 @@ class Compactor:
             self._request_flush()
         if not self._second.maybe_advance():
             return
+        if self._defragmentation is not None and self._is_receiving():
+            self._canceled.set()
         if self._disks.kv_store.is_compaction_overdue():
             self._request_flush()
         is_low = self._disks.space.is_low
@@ -140,18 +145,22 @@ class Compactor:
 
         def run() -> int | None:
             store.flush()
-            return store.table_bytes() if self._disks.compact_state() else None
+            return store.table_bytes() if self._disks.compact_state(self._canceled) else None
 
         def on_done(after_bytes: int | None) -> None:
             nonlocal outcome
             self._defragmentation = None
             if after_bytes is None:
-                outcome = Failed("defragmentation stopped because disk space ran low; free some, and retry")
+                cause = "disk space ran low; free some, and retry"
+                if self._canceled.is_set():
+                    cause = "a snapshot is replacing this node's data"
+                outcome = Failed(f"defragmentation stopped because {cause}")
                 log.warning(outcome.reason, extra={"event": "defrag"})
             else:
                 outcome = Succeeded(max(0, before_bytes - after_bytes))
                 log.info("defragmented the data to %d MB", after_bytes >> 20, extra={"event": "defrag"})
 
+        self._canceled.clear()
         before_bytes = store.table_bytes()
         log.info("defragmenting %d MB of data", before_bytes >> 20, extra={"event": "defrag"})
         operation = self._defragmentation = lambda: outcome
@@ -160,6 +169,8 @@ class Compactor:
 
     def _refusal(self) -> Failed | None:
         """Return why the state cannot be defragmented now, or None if it can."""
+        if self._disks.kv_store.corruption:
+            return Failed("this node's data is corrupt, and will be replaced by a snapshot")
         space = self._disks.space
         if not space.has_compaction_space:
             return Failed(

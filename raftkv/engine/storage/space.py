@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -238,6 +239,6 @@ class Disks:
         """Preallocate spare disk space for emergencies, if enough is free. Blocks. Raises StorageFailure."""
         self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
 
-    def compact_state(self) -> bool:
+    def compact_state(self, canceled: threading.Event | None = None) -> bool:
         """Reclaim the space of deleted rows. Return True if complete. Blocks. Raises StorageFailure."""
-        return self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)
+        return self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2, canceled=canceled)

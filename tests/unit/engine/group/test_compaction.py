@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 
 import pytest
@@ -20,6 +21,7 @@ class Group:
         self.is_sending = False
         self.is_low = self.is_group_low_on_space = self.is_receiving = False
         self.is_flushed = True
+        self.corruption = ""
         self.written_bytes = self.free_bytes = 0
         #: Numbers of deleted rows in memory, and in the tables.
         self.unflushed_count = self.tombstones_count = 0
@@ -49,9 +51,9 @@ class Group:
     def flush(self) -> None:
         self.calls.append("flush")
 
-    def compact_state(self) -> bool:
+    def compact_state(self, canceled: threading.Event | None = None) -> bool:
         self.calls.append("compact")
-        return not self.is_low
+        return not (self.is_low or (canceled and canceled.is_set()))
 
     def is_compaction_overdue(self) -> bool:
         return self.is_overdue
@@ -182,9 +184,15 @@ def test_a_quiet_node_compacts_only_after_a_snapshot_transfer(name: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("obstacle", "text"), [("is_low", "disk space"), ("is_sending", "snapshot"), ("is_receiving", "snapshot")]
+    ("obstacle", "text"),
+    [
+        ("is_low", "disk space"),
+        ("is_sending", "snapshot"),
+        ("is_receiving", "snapshot"),
+        ("corruption", "corrupt"),
+    ],
 )
-def test_defragmentation_is_refused_without_room(obstacle: str, text: str) -> None:
+def test_defragmentation_is_refused_with_a_reason(obstacle: str, text: str) -> None:
     group = Group()
     setattr(group, obstacle, True)
     assert text in group.compactor.defragment()().reason
@@ -209,3 +217,17 @@ def test_an_overdue_compaction_is_resumed_with_a_flush() -> None:
     group.is_overdue = True
     group.pass_second()
     assert group.calls == ["flush"]
+
+
+def test_an_incoming_snapshot_cancels_the_defragmentation() -> None:
+    group, jobs = Group(), []
+    group.submit = lambda job, on_done: jobs.append(lambda: on_done(job()))
+    canceled = group.compactor.defragment()
+    group.is_receiving = True
+    group.pass_second()
+    jobs.pop()()
+    assert "a snapshot is replacing" in canceled().reason
+    group.is_receiving = False
+    later = group.compactor.defragment()
+    jobs.pop()()
+    assert later() == Succeeded(0)

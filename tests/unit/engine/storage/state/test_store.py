@@ -692,3 +692,11 @@ def test_a_range_deletion_ends_the_delay(delaying: KvStore) -> None:
     delaying.write({}, [(b"\x02", b"\x03")], AppliedState(9, 1))
     delaying.flush()
     wait_until(lambda: delaying.table_bytes() < 100_000, "a compaction")
+
+
+def test_a_canceled_compaction_can_be_repeated(delaying: KvStore) -> None:
+    (canceled := threading.Event()).set()
+    assert not delaying.compact(keep_free_bytes=0, canceled=canceled)
+    assert len(delaying._table_names()) == 2
+    assert delaying.compact(keep_free_bytes=0)
+    assert len(delaying._table_names()) == 1
