@@ -53,6 +53,8 @@ _ATTEMPTS_MAX: Final = 6
 _COMMON_TIME_ATTEMPTS_MAX: Final = 60
 #: A step that has failed for this long is reported, whatever the cause. An election takes much less time.
 _PERSISTENT_SECONDS: Final = 15.0
+#: The same for a step that waits its turn behind another backup, or for the lock of an agent that crashed.
+_BUSY_SECONDS: Final = 600.0
 #: Interval at which a persistent failure is logged again.
 _WARNING_SECONDS: Final = 60.0
 #: Grace period for archiving the remaining log after SIGTERM or SIGINT.
@@ -398,7 +400,10 @@ class _Run:
                     failure, ArchiveBusy
                 )
                 lacks_snapshot = isinstance(subject, Archiver) and subject.needs_first_snapshot
-                report_at_s = min(report_at_s, time.monotonic() + _PERSISTENT_SECONDS)
+                grace_s = (
+                    _BUSY_SECONDS if isinstance(failure, NodeBusy | ArchiveBusy) else _PERSISTENT_SECONDS
+                )
+                report_at_s = min(report_at_s, time.monotonic() + grace_s)
                 if is_archive_failure or lacks_snapshot or time.monotonic() >= report_at_s:
                     self._failures[asyncio.current_task()] = self._described(subject, failure)
                 if not self._job.is_following:

@@ -322,8 +322,11 @@ async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> Non
 
 
 @scenario
-async def test_a_later_snapshot_that_keeps_failing_is_reported(world: World) -> None:
+async def test_a_later_snapshot_that_keeps_failing_is_reported(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Another client's snapshot blocks the agent's. The archive works, and stays restorable."""
+    monkeypatch.setattr("raftkv.backup.agent._BUSY_SECONDS", 15)
     agent = await backed_up(world, "--snapshot-every=20s")
     other = await agent.node.connect()
     other.send([("RAFT", "BACKUP", "BEGIN")])
