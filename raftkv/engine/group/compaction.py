@@ -79,7 +79,7 @@ class Compactor:
         self._pressure_index = self._compacted_index = 0
         #: The running `defragment` operation.
         self._defragmentation: Operation | None = None
-        #: Stops that operation, because an incoming snapshot would have to wait for it.
+        #: Stops that operation when a transfer starts.
         self._canceled = threading.Event()
 
     def on_tick(self) -> None:
@@ -91,7 +91,7 @@ class Compactor:
             self._request_flush()
         if not self._second.maybe_advance():
             return
-        if self._defragmentation is not None and self._is_receiving():
+        if self._defragmentation is not None and self._is_transferring():
             self._canceled.set()
         if self._disks.kv_store.is_compaction_overdue():
             self._request_flush()
@@ -145,24 +145,25 @@ class Compactor:
 
         def run() -> int | None:
             store.flush()
-            return store.table_bytes() if self._disks.compact_state(self._canceled) else None
+            before_bytes = store.table_bytes()
+            is_complete = self._disks.compact_state(self._canceled)
+            return max(0, before_bytes - store.table_bytes()) if is_complete else None
 
-        def on_done(after_bytes: int | None) -> None:
+        def on_done(freed_bytes: int | None) -> None:
             nonlocal outcome
             self._defragmentation = None
-            if after_bytes is None:
+            if freed_bytes is None:
                 cause = "disk space ran low; free some, and retry"
                 if self._canceled.is_set():
-                    cause = "a snapshot is replacing this node's data"
+                    cause = "a snapshot transfer, backup or export started; retry afterward"
                 outcome = Failed(f"defragmentation stopped because {cause}")
                 log.warning(outcome.reason, extra={"event": "defrag"})
             else:
-                outcome = Succeeded(max(0, before_bytes - after_bytes))
-                log.info("defragmented the data to %d MB", after_bytes >> 20, extra={"event": "defrag"})
+                outcome = Succeeded(freed_bytes)
+                log.info("defragmentation freed %d MB", freed_bytes >> 20, extra={"event": "defrag"})
 
         self._canceled.clear()
-        before_bytes = store.table_bytes()
-        log.info("defragmenting %d MB of data", before_bytes >> 20, extra={"event": "defrag"})
+        log.info("defragmenting %d MB of data", store.table_bytes() >> 20, extra={"event": "defrag"})
         operation = self._defragmentation = lambda: outcome
         self._state_compactor.submit(run, on_done)
         return operation
@@ -177,9 +178,13 @@ class Compactor:
                 f"not enough disk space to defragment ({space.free_bytes >> 20} MB free); expand the disk or"
                 " delete data, and the node will reclaim what it can automatically"
             )
-        if self._is_sending() or self._is_receiving():
-            return Failed("a snapshot is being transferred", is_temporary=True)
+        if self._is_transferring():
+            return Failed("a snapshot transfer, backup or export is running", is_temporary=True)
         return None
+
+    def _is_transferring(self) -> bool:
+        """True if a checkpoint pins the old SST files, or an incoming snapshot would wait for a compaction."""
+        return self._disks.data_dir.has_checkpoint() or self._is_receiving()
 
     def _compact_state(self) -> None:
         self._is_compacting = True

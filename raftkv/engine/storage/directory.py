@@ -234,6 +234,10 @@ class DataDir:
             sync_directory(self.path)
         self.is_being_replaced = False
 
+    def has_checkpoint(self) -> bool:
+        """True if a snapshot, backup or export keeps hard links to the state's files."""
+        return any(self.snapshots_path.glob("*"))
+
     def has_replaced_files(self) -> bool:
         """True if the directory still holds deletable files from before a member replacement."""
         return bool(replaced_in(self.path))

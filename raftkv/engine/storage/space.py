@@ -91,7 +91,7 @@ def disk_usage_of(path: Path) -> DiskUsage:
 def node_disk_usage(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore) -> DiskUsage:
     """Return a running node's disk usage, including flush and compaction needs. Raises StorageFailure."""
     # A compaction frees its inputs when it finishes, unless a snapshot has hard links to them.
-    returning_bytes = 0 if any(data_dir.snapshots_path.glob("*")) else kv_store.transient_bytes()
+    returning_bytes = 0 if data_dir.has_checkpoint() else kv_store.transient_bytes()
     usage = disk_usage_of(data_dir.path)
     usage.unflushed_bytes = kv_store.unflushed_bytes()
     usage.compaction_bytes = max(0, kv_store.compaction_bytes() + usage.unflushed_bytes - returning_bytes)

@@ -24,3 +24,12 @@ async def test_defragmentation_frees_deleted_values_and_keeps_the_log(world: Wor
         assert await machine.call("RAFT", "DEFRAG") > 490_000
         assert await machine.call("GET", "small") == b"value"
         assert b"log_first_index:1\r\n" in await machine.call("RAFT", "INFO")
+
+
+@scenario
+async def test_defragmentation_is_refused_while_a_backup_pins_the_files(world: World) -> None:
+    (node,) = await world.bootstrap("a")
+    backup = await node.connect()
+    backup.send([("RAFT", "BACKUP", "BEGIN")])
+    await backup.receive(world.now + 10)
+    assert "backup or export is running" in str(await node.call("RAFT", "DEFRAG"))

@@ -41,7 +41,7 @@ class Group:
             loop=self,
         )
 
-    log = kv_store = space = property(lambda self: self)
+    log = kv_store = data_dir = space = property(lambda self: self)
     has_compaction_space = property(lambda self: not self.is_low)
     applied = property(lambda self: AppliedState(self.log.last_index))
 
@@ -57,6 +57,9 @@ class Group:
 
     def is_compaction_overdue(self) -> bool:
         return self.is_overdue
+
+    def has_checkpoint(self) -> bool:
+        return self.is_sending
 
     def take_skipping_ns(self) -> int:
         return self.skipping_ns_per_second
@@ -219,15 +222,16 @@ def test_an_overdue_compaction_is_resumed_with_a_flush() -> None:
     assert group.calls == ["flush"]
 
 
-def test_an_incoming_snapshot_cancels_the_defragmentation() -> None:
+@pytest.mark.parametrize("transfer", ["is_sending", "is_receiving"])
+def test_a_transfer_cancels_the_defragmentation(transfer: str) -> None:
     group, jobs = Group(), []
     group.submit = lambda job, on_done: jobs.append(lambda: on_done(job()))
     canceled = group.compactor.defragment()
-    group.is_receiving = True
+    setattr(group, transfer, True)
     group.pass_second()
     jobs.pop()()
-    assert "a snapshot is replacing" in canceled().reason
-    group.is_receiving = False
+    assert "a snapshot transfer" in canceled().reason
+    setattr(group, transfer, False)
     later = group.compactor.defragment()
     jobs.pop()()
     assert later() == Succeeded(0)
