@@ -157,8 +157,11 @@ class Prefetcher:
             for key in keys:
                 yield self._search(db, key, is_write=False, dry_run=None)
         for db, keys in keyspace.hashes_with_expired_fields(time_ms, count).items():
-            for key in keys:
-                dry_run = partial(self._dry_run, db, _EXPIRE_FIELDS, [b"", key, b"%d" % count], time_ms)
+            for rank, key in enumerate(keys, 1):
+                # The hashes share `count`, so cleanup reaches a later one only if each has few expired
+                # fields.
+                args = [b"", key, b"%d" % (count // rank)]
+                dry_run = partial(self._dry_run, db, _EXPIRE_FIELDS, args, time_ms)
                 yield self._search(db, key, is_write=True, dry_run=dry_run)
         yield filterfalse(self._store.is_in_memory, keyspace.lazy_free.next_reads(count, self._store.get))
 
