@@ -476,8 +476,8 @@ class Archiver:
         """Delete the group's backups that are past the retention period, if one is set.
 
         A continuous backup raises ArchiveError so that the caller retries, until the next snapshot is due.
-        Otherwise a failure is only logged, because the backup itself is complete. So are the two expected
-        failures: the bucket may forbid deletes, and another agent may hold the lock.
+        Otherwise a failure is only logged, because the backup itself is complete. It is never an error
+        that the bucket forbids deletes, or that another agent holds the lock.
         """
         if self._job.retention_ms is None:
             return

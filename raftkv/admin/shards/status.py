@@ -53,7 +53,8 @@ async def fetch_overview(cluster: ClusterClient, own: GroupStatus | None = None)
     if any(node.corruption for node in own.nodes):
         for node in intact:
             with suppress(NodeUnavailable):  # its report was relayed, and the error is already printed
-                view = view or await ask(address_of(node))
+                view = await ask(address_of(node))
+                break
     view = view or await ask(cluster.node)
     groups = {view.own_number: own}
     answers = {}

@@ -34,8 +34,8 @@ from raftkv.engine.storage.files import read_file, sync_directory
 #: RocksDB writes its own diagnostic log to a file named LOG. Limits its size and the number of old ones kept.
 _INFO_LOG_BYTES_MAX = 1 << 20
 _INFO_LOGS_KEPT = 4
-#: RocksDB starts a new MANIFEST at this size, with 2 KB per GB of data. Each checkpoint and verification
-#: replays the file while holding the GIL, for 9 ms per MB.
+#: RocksDB starts a new MANIFEST at this size, because each checkpoint and verification replays the file
+#: while holding the GIL, for 9 ms per MB. A new MANIFEST takes about 2 KB per GB of data.
 _MANIFEST_BYTES_MAX = 1 << 20
 #: One flush and one compaction at a time: the event loop needs the CPU too.
 _BACKGROUND_JOBS = 2

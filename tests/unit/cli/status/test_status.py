@@ -50,7 +50,8 @@ def test_a_relayed_report_shows_tls_ports_to_a_tls_client(tmp_path: Path) -> Non
     for member in leader.members:
         member.ports = (0, 0, 0, 0, member.port)
         member.port = 1
-    replies = [report_of(1, places, role="follower", leader=2), [leader]]
+    follower = report_of(1, places, role="follower", leader=2)
+    replies = [follower, follower, [leader]]
     authority = Authority(tmp_path)
     files = authority.issue()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
