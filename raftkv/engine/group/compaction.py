@@ -183,7 +183,7 @@ class Compactor:
         return None
 
     def _is_transferring(self) -> bool:
-        """True if a checkpoint pins the old SST files, or an incoming snapshot would wait for a compaction."""
+        """True if a checkpoint pins the old files, or an incoming snapshot would wait for a compaction."""
         return self._disks.data_dir.has_checkpoint() or self._is_receiving()
 
     def _compact_state(self) -> None:

@@ -201,6 +201,9 @@ class StallingRows(MemoryRows):
     def take_skipping_ns(self) -> int:
         return 0
 
+    def is_compaction_overdue(self) -> bool:
+        return False
+
     def is_worth_flushing(self) -> bool:
         return False
 
