@@ -655,7 +655,8 @@ def table(level: int, size_mb: int, tombstones: int = 0) -> dict[str, int]:
         pytest.param([table(6, 1000)], 100_000, True, id="locks next to a large state"),
         pytest.param([table(6, 1000), table(0, 2, 100_000)], 0, True, id="locks of an earlier flush"),
         pytest.param([table(6, 1000)], 1000, False, id="few tombstones"),
-        pytest.param([table(6, 20)], 100_000, False, id="a small state"),
+        pytest.param([table(6, 20)], 10_000, False, id="a small state"),
+        pytest.param([table(6, 100)], 300_000, False, id="enough tombstones"),
         pytest.param([], 100_000, False, id="an empty state"),
         pytest.param([table(6, 1000), *[table(0, 2)] * 15], 100_000, False, id="many files in level 0"),
         pytest.param([table(6, 1000), table(0, 64)], 100_000, False, id="much data in level 0"),
@@ -669,8 +670,9 @@ def test_when_tombstones_delay_compactions(
 
 
 @pytest.fixture
-def delaying(store: KvStore) -> KvStore:
+def delaying(store: KvStore, monkeypatch: pytest.MonkeyPatch) -> KvStore:
     """Return a store that has flushed enough tombstones to delay its compactions."""
+    monkeypatch.setattr(kv_store, "_DELAYED_STATE_BYTES_MIN", 1 << 20)
     put_and_flush(store, {b"\x02%d" % number: os.urandom(100_000) for number in range(20)})
     put_and_flush(store, dict.fromkeys(b"\x02%d lock" % number for number in range(2000)))
     return store
@@ -685,6 +687,15 @@ def test_delayed_compactions_resume_when_level_0_is_full(delaying: KvStore) -> N
     assert delaying.is_compaction_overdue()
     delaying.flush()
     wait_until(lambda: len(delaying._table_names()) < 4, "a compaction")
+
+
+def test_the_delay_has_a_time_limit(delaying: KvStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_and_flush(delaying, dict(ROWS))
+    put_and_flush(delaying, dict.fromkeys(b"\x02%d" % number for number in range(20)))
+    monkeypatch.setattr(kv_store, "_DELAY_NS_MAX", 0)
+    assert delaying.is_compaction_overdue()
+    delaying.flush()
+    wait_until(lambda: delaying.table_bytes() < 100_000, "a compaction")
 
 
 def test_a_range_deletion_ends_the_delay(delaying: KvStore) -> None:
