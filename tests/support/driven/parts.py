@@ -213,9 +213,12 @@ class StallingRows(MemoryRows):
     def allow_compactions(self, _is_allowed: bool) -> None:
         """Do nothing: the rows use no disk space."""
 
-    def compact(self, *, keep_free_bytes: int) -> bool:
-        del keep_free_bytes
+    def compact(self, *, keep_free_bytes: int, canceled: object = None) -> bool:
+        del keep_free_bytes, canceled
         return True
+
+    def forget_compaction(self) -> None:
+        pass
 
     def flush(self) -> None:
         self._flushed = dict(self.rows), self.applied

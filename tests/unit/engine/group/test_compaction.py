@@ -58,6 +58,9 @@ class Group:
     def is_compaction_overdue(self) -> bool:
         return self.is_overdue
 
+    def forget_compaction(self) -> None:
+        self.calls.append("forget")
+
     def has_checkpoint(self) -> bool:
         return self.is_sending
 
@@ -208,6 +211,7 @@ def test_a_repeated_request_joins_the_defragmentation_and_gets_its_outcome() -> 
     first, repeated = group.compactor.defragment(), group.compactor.defragment()
     assert (first(), len(jobs)) == (None, 1)
     jobs.pop()()
+    assert group.calls == ["flush", "forget", "compact", "flush"]
     later = group.compactor.defragment()
     group.is_low = True
     jobs.pop()()
