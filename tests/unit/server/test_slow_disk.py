@@ -101,6 +101,15 @@ def test_no_node_waits_for_the_rows_of_expired_data(requests: list[str]) -> None
     assert waited == [[], [], []]
 
 
+def test_cleanup_does_not_prefetch_hashes_that_it_will_not_reach() -> None:
+    node = single_node()
+    for key in range(10):
+        node.ask(f"HSET {key} a 1 b 2", f"HPEXPIRE {key} {1000 if key else 10} FIELDS 1 a")
+    node.cluster.run(300)
+    searches = list(node.group.callbacks._prefetcher.for_cleanup(1 << 60, 100))
+    assert len(searches) == 3, "two hashes, and the lazy free queue"
+
+
 @pytest.mark.parametrize("is_queue_full", [False, True])
 def test_expiry_proceeds_while_the_prefetcher_is_busy(is_queue_full: bool) -> None:
     node = single_node(request_timeout_ms=1000)

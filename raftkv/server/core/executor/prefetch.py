@@ -156,10 +156,10 @@ class Prefetcher:
         for db, keys in keyspace.expired_keys(time_ms, count).items():
             for key in keys:
                 yield self._search(db, key, is_write=False, dry_run=None)
-        for db, keys in keyspace.hashes_with_expired_fields(time_ms, count).items():
+        # The hashes share `count`, so a round may end with the first one. The last round is a guide.
+        hashes_count = min(count, 2 * self._executor.cleaned_hashes_count or count)
+        for db, keys in keyspace.hashes_with_expired_fields(time_ms, hashes_count).items():
             for rank, key in enumerate(keys, 1):
-                # The hashes share `count`, so cleanup reaches a later one only if each has few expired
-                # fields.
                 args = [b"", key, b"%d" % (count // rank)]
                 dry_run = partial(self._dry_run, db, _EXPIRE_FIELDS, args, time_ms)
                 yield self._search(db, key, is_write=True, dry_run=dry_run)
