@@ -685,8 +685,8 @@ def test_delayed_compactions_resume_when_level_0_is_full(delaying: KvStore) -> N
         delaying.write(dict(ROWS), [], AppliedState(delaying.applied.index + 1, 1))
         delaying._database.flush()  # as when the write buffer is full
     assert delaying.is_compaction_overdue()
-    delaying.flush()
-    wait_until(lambda: len(delaying._table_names()) < 4, "a compaction")
+    put_and_flush(delaying, dict(ROWS))
+    wait_until(lambda: len(delaying._table_names()) == 1, "a compaction that includes the last flush")
 
 
 def test_the_delay_has_a_time_limit(delaying: KvStore, monkeypatch: pytest.MonkeyPatch) -> None:
