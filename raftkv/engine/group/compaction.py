@@ -52,6 +52,7 @@ class Compactor:
         is_receiving: Callable[[], bool],
         is_group_low_on_space: Callable[[], bool],
         request_flush: Callable[[], object],
+        release_old_files: Callable[[], None],
         clock: Clock,
         loop: Loop,
     ) -> None:
@@ -63,6 +64,7 @@ class Compactor:
         self._is_receiving = is_receiving
         self._is_group_low_on_space = is_group_low_on_space
         self._request_flush = request_flush
+        self._release_old_files = release_old_files
         self._state_compactor = loop.start_worker("compact")
         self._had_space = True
         self._is_compacting = False
@@ -154,6 +156,7 @@ class Compactor:
         def on_done(freed_bytes: int | None) -> None:
             nonlocal outcome
             self._defragmentation = None
+            self._release_old_files()
             if freed_bytes is None:
                 cause = "disk space ran low; free some, and retry"
                 if self._canceled.is_set():

@@ -158,6 +158,11 @@ class CorruptionCheck:
             if self._proposed_term != group.core.current_term:
                 self._lead(now_ns - self._taken_ns)
 
+    def release_view(self) -> None:
+        """Stop hashing the current range, whose view pins old files on disk. The leader retries the range."""
+        if self._steps is not None:
+            self._steps.close()
+
     def _take(self, pending: PendingDigest, now_ns: int) -> None:
         """Start hashing the next key range, which the leader selected in a newly applied DIGEST log entry.
 

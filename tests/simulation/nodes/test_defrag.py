@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.engine import digests
+from raftkv.engine.health import corruption_check
 from tests.simulation.nodes.world import World, scenario
 
 pytestmark = pytest.mark.slow
@@ -33,3 +35,21 @@ async def test_defragmentation_is_refused_while_a_backup_pins_the_files(world: W
     backup.send([("RAFT", "BACKUP", "BEGIN")])
     await backup.receive(world.now + 10)
     assert "backup or export is running" in str(await node.call("RAFT", "DEFRAG"))
+
+
+@scenario
+async def test_the_consistency_check_does_not_keep_the_old_files(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 3_000_000_000)
+    monkeypatch.setattr(digests, "_STEP_ROWS", 1)
+    leader, *_ = await world.bootstrap()
+    keys = [f"{{large}}{number}" for number in range(100)]
+    await leader.call("MSET", *(each for key in keys for each in (key, world.random.randbytes(5000))))
+    await leader.call("RAFT", "SNAPSHOT")
+    check = leader.engine.corruption_check
+    await world.until(lambda: check.comparison.first is not None, "a consistency check has started")
+    assert await leader.call("DEL", *keys) == 100
+    assert await leader.call("RAFT", "DEFRAG") > 490_000
+    assert sum(file.stat().st_size for file in leader.data_dir.glob("state/*.sst")) < 50_000
+    await world.until(lambda: len(check.comparison.verified) == 3, "the check has passed")

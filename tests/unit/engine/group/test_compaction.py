@@ -37,6 +37,7 @@ class Group:
             is_receiving=lambda: self.is_receiving,
             is_group_low_on_space=lambda: self.is_group_low_on_space,
             request_flush=lambda: self.calls.append("flush"),
+            release_old_files=lambda: self.calls.append("release"),
             clock=self.clock,
             loop=self,
         )
@@ -211,7 +212,7 @@ def test_a_repeated_request_joins_the_defragmentation_and_gets_its_outcome() -> 
     first, repeated = group.compactor.defragment(), group.compactor.defragment()
     assert (first(), len(jobs)) == (None, 1)
     jobs.pop()()
-    assert group.calls == ["flush", "forget", "compact", "flush"]
+    assert group.calls == ["flush", "forget", "compact", "flush", "release"]
     later = group.compactor.defragment()
     group.is_low = True
     jobs.pop()()
