@@ -164,7 +164,7 @@ def failure_text(error: Exception) -> str:
         return (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
     if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return os.strerror(error.errno)
-    return str(error)
+    return str(error) or "connection closed"  # the error of an interrupted TLS handshake has no text
 
 
 class PeerTimer:
