@@ -765,7 +765,9 @@ async def check(
     if isinstance(source, Source):
         await user_commands(source, target.user if target else "default", on_finding)
     defaults = ServerConfig()
-    limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
+    limits = (
+        await target.limits() if target else Limits(defaults.proto_max_bulk_len, defaults.command_bytes_max)
+    )
     limits = limits._replace(rounds_numbers=options.rounds_numbers)
     await read_snapshots(source, options.directory, limits, reporter, check_file)
     return keys_count, blockers_count

@@ -230,14 +230,14 @@ def _die(error: BaseException) -> NoReturn:
 
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:
-    """Return `config`, with `clients_max` lowered to fit the open file limit (redis adjustOpenFilesLimit)."""
-    capacity = client_capacity(config.clients_max)
-    if capacity == config.clients_max:
+    """Return `config`, with `maxclients` lowered to fit the open file limit (redis adjustOpenFilesLimit)."""
+    capacity = client_capacity(config.maxclients)
+    if capacity == config.maxclients:
         return config
     log.warning(
-        "the open file limit (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max
+        "the open file limit (ulimit -n) lowers maxclients to %d from %d", capacity, config.maxclients
     )
-    return replace(config, clients_max=capacity)
+    return replace(config, maxclients=capacity)
 
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:

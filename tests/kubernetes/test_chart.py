@@ -19,7 +19,7 @@ from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.needs_tool("helm", "kubectl")
 
-NEW_SETTING = "--set=settings.clients_max=1234"
+NEW_SETTING = "--set=settings.maxclients=1234"
 WRONG_SETTING = "--set=settings.maxmemory=plenty"
 
 

@@ -34,10 +34,10 @@ SECTIONS = {
     "data_dir": "Process",
     "election_timeout_ms": "Raft timing",
     "request_timeout_ms": "Requests",
-    "clients_max": "Clients",
+    "maxclients": "Clients",
     "snapshot_rate_bytes_max": "Replication",
     "memory": "Memory and disk",
-    "slowlog_slower_than_us": "Slow log and latency",
+    "slowlog_log_slower_than": "Slow log and latency",
     "tls_port": "TLS",
 }
 NOTES = {

@@ -243,13 +243,10 @@ def _send_without_reading(client: Client, count: int) -> None:
         client.send([b"ECHO", bytes(1 << 20)])
 
 
-@pytest.mark.parametrize(
-    ("settings", "unread_mb"),
-    [({}, 30), ({"output_buffer_bytes_max": 16 << 20}, 8), ({"output_buffer_soft_bytes_max": 16 << 20}, 8)],
-)
-def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, Any], unread_mb: int) -> None:
+@pytest.mark.parametrize(("limits", "unread_mb"), [("0 0 0", 30), ("16mb 0 0", 8), ("0 16mb 0", 8)])
+def test_a_long_pipeline_runs_before_its_replies_are_read(limits: str, unread_mb: int) -> None:
     """The replies stay below the limits, because the client may just be slow."""
-    node = single_node(**settings)
+    node = single_node(client_output_buffer_limit=f"normal {limits}")
     client = node.connect()
     _send_without_reading(client, 60)
     assert unread_mb <= len(client.socket.unread) >> 20 <= unread_mb + 2
@@ -262,7 +259,7 @@ def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, An
 @pytest.mark.parametrize("last", ["QUIT", [b"ECHO", bytes(200_000)]], ids=["quit", "long reply"])
 def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
     """Regression: the asyncio loop logged an error. `Socket.read_some` checks the rule."""
-    node = single_node(output_buffer_bytes_max=100_000, output_buffer_soft_bytes_max=20_000)
+    node = single_node(client_output_buffer_limit="normal 100k 20k 0")
     client = node.connect()
     client.socket.is_stuck = True
     client.send([b"ECHO", bytes(50_000)])
@@ -285,7 +282,7 @@ def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
 
 def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
     """Regression: only arriving bytes made a pipeline count as long, but the node had stopped reading."""
-    node = single_node(output_buffer_bytes_max=32 << 20)
+    node = single_node(client_output_buffer_limit="normal 32mb 0 0")
     client = node.connect()
     client.socket.is_stuck = True
     client.send("BLPOP queue 0")
@@ -299,7 +296,7 @@ def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
 
 def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel takes more only when much of its buffer is free, which takes minutes at 10 KB/s."""
-    node = single_node(idle_timeout_s=2)
+    node = single_node(timeout=2)
     client = node.connect()
     client.socket.is_stuck = True
     client.send("PING")
@@ -330,10 +327,10 @@ def test_replies_do_not_pile_up_before_authentication() -> None:
 
 
 def test_a_reply_above_the_output_limit_closes_the_connection() -> None:
-    """output_buffer_bytes_max (redis client-output-buffer-limit)"""
+    """redis client-output-buffer-limit"""
     node = single_node()
     node.ask([b"SET", b"a", bytes(1 << 20)])
-    assert node.ask("CONFIG SET output-buffer-bytes-max 1mb") == [b"OK"]
+    assert node.ask([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 1mb 0 0"]) == [b"OK"]
     client = node.connect()
     client.socket.is_stuck = True
     client.send("PING")
@@ -348,7 +345,7 @@ def test_a_slow_reader_is_closed_that_stays_above_the_soft_limit() -> None:
     """redis client-output-buffer-limit: above the soft limit without a break for the soft seconds."""
     node = single_node()
     node.ask([b"SET", b"a", bytes(100_000)])
-    assert node.ask("CONFIG SET output-buffer-soft-bytes-max 64kb output-buffer-soft-s 3") == [b"OK"]
+    assert node.ask([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 0 64kb 3"]) == [b"OK"]
     stuck, hesitant, quick = node.connect(), node.connect(), node.connect()
     for client in (stuck, hesitant):
         client.socket.is_stuck = True
@@ -368,7 +365,7 @@ def test_a_slow_reader_is_closed_that_stays_above_the_soft_limit() -> None:
 
 def test_a_small_output_limit_holds() -> None:
     """redis closeClientOnOutputBufferLimitReached: the first 16 KB do not count."""
-    node = single_node(output_buffer_bytes_max=1)
+    node = single_node(client_output_buffer_limit="normal 1 0 0")
     node.ask([b"SET", b"a", bytes(30_000)])
     small, large = node.connect(), node.connect()
     for client in (small, large):
@@ -380,9 +377,9 @@ def test_a_small_output_limit_holds() -> None:
 
 
 def test_a_client_whose_requests_pile_up_is_closed() -> None:
-    """query_buffer_bytes_max (redis client-query-buffer-limit) limits incomplete and waiting requests."""
+    """client_query_buffer_limit limits incomplete and waiting requests."""
     node = Cluster(3)[1]
-    node.set(query_buffer_bytes_max=1 << 20)
+    node.set(client_query_buffer_limit=1 << 20)
     unfinished, waiting, modest = node.connect(), node.connect(), node.connect()
     unfinished.send_bytes(b"*2\r\n$3\r\nGET\r\n$9000000\r\n" + bytes(900_000))
     modest.send([b"SET", b"a", bytes(900_000)])
@@ -415,9 +412,9 @@ def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None
 
 
 def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
-    """query_buffer_bytes_max does not count completed requests."""
+    """client_query_buffer_limit does not count completed requests."""
     node = single_node()
-    node.set(query_buffer_bytes_max=1 << 20)
+    node.set(client_query_buffer_limit=1 << 20)
     client = node.connect()
     for _ in range(10):
         client.send([b"SET", b"a", bytes(200_000)], "PING")

@@ -23,7 +23,7 @@ VALUES = [*NOT_STRINGS, *NUMBERS, "0/0", "-2^63", "2^64", "''", r"'\0\255\r\n'",
 
 @pytest.fixture(scope="module")
 def replica() -> Replica:
-    return Replica(bulk_bytes_max=1 << 20)
+    return Replica(proto_max_bulk_len=1 << 20)
 
 
 def run(replica: Replica, text: str) -> Reply:

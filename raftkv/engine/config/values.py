@@ -18,8 +18,7 @@ _SIZE = re.compile(r"(\d+)(?:b|(?:\.(\d+))?([kmgt])(b|i|ib)?)?", re.IGNORECASE |
 SECRET_VARIABLE = "RAFTKV_CLUSTER_SECRET"
 FROM_ENVIRONMENT = "environment"
 
-LOG_LEVELS = ("debug", "info", "warning", "error")
-_MODULE_LEVEL = re.compile(rf"([a-z_]{{1,32}}(?:\.[a-z_]{{1,32}})*)=({'|'.join(LOG_LEVELS)})")
+_MODULE_LEVEL = re.compile(r"([a-z_]{1,32}(?:\.[a-z_]{1,32})*)=(debug|info|warning|error)")
 
 
 class Scope(StrEnum):

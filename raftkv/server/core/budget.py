@@ -181,10 +181,10 @@ class MemoryBudget:
     def bytes_max(self) -> int:
         """The memory limit for all clients' requests and replies, in bytes.
 
-        It is `in_flight_bytes_max`, or `clients_bytes_max` (redis maxmemory-clients) if that is set and
+        It is `in_flight_bytes_max`, or `maxmemory_clients` if that is set and
         lower.
         """
-        return min(self._settings.config.clients_bytes_max or sys.maxsize, self._total_bytes)
+        return min(self._settings.config.maxmemory_clients or sys.maxsize, self._total_bytes)
 
     @property
     def used_bytes(self) -> int:
@@ -547,7 +547,7 @@ class MemoryBudget:
             self._release(account)
 
     def _enforce_limits(self) -> None:
-        """Reclaim memory from clients until usage is within the total budget and `clients_bytes_max`."""
+        """Reclaim memory from clients until usage is within the total budget and `maxmemory_clients`."""
         if self._is_releasing:
             return
         while self._pool_bytes["anonymous"] > self._sixth_bytes:

@@ -44,13 +44,13 @@ class Stopwatch:
 
     def adopt(self, config: ServerConfig) -> None:
         """Apply the slow log's threshold and length, and the latency monitor's threshold, from `config`."""
-        slower_than_us = config.slowlog_slower_than_us
+        slower_than_us = config.slowlog_log_slower_than
         self._slow_ns = _NEVER_NS if slower_than_us < 0 else min(slower_than_us * 1000, _NEVER_NS)
-        latency_ms = config.latency_threshold_ms
+        latency_ms = config.latency_monitor_threshold
         self._report_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
         #: True if each command must be timed separately, so bulk handlers can't be used.
         self.times_each = 0 <= slower_than_us < TIME_EACH_BELOW_US
-        self._statistics.slowlog.resize(config.slowlog_count_max)
+        self._statistics.slowlog.resize(config.slowlog_max_len)
         self._statistics.latency.threshold_ms = latency_ms
         self._set_sampling(self.times_each)
 

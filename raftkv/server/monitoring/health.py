@@ -331,7 +331,7 @@ def _summary_of(
         node = replace(
             node,
             reachable=True,
-            refusal="maxclients" if report.clients_count >= report.clients_max else node.refusal,
+            refusal="maxclients" if report.clients_count >= report.maxclients else node.refusal,
             corruption=report.corruption or None,
             # The node's report may be more recent than the leader's, which would make the lag negative.
             lag=max(0, latest.commit_index - report.applied_index) if latest.leader_id else None,

@@ -110,7 +110,7 @@ def _server(report: InfoReport) -> Fields:
 def _clients(report: InfoReport) -> Fields:
     yield "connected_clients", report.probe.clients.connected_count
     yield "cluster_connections", len(report.status.connected_peers)
-    yield "maxclients", report.config.clients_max
+    yield "maxclients", report.config.maxclients
     yield "client_recent_max_input_buffer", report.probe.clients.buffers.input_bytes_max
     yield "client_recent_max_output_buffer", report.probe.clients.buffers.output_bytes_max
     yield "blocked_clients", report.counters.blocked_clients

@@ -102,7 +102,8 @@ class LogOutput:
     def adopt(self, config: ServerConfig) -> None:
         """Apply the log format and the log levels of `config`."""
         self.formatter.is_json = config.log_format == "json"
-        logging.getLogger().setLevel(config.log_level.upper())
+        is_info = config.loglevel in ("verbose", "notice")
+        logging.getLogger().setLevel("INFO" if is_info else config.loglevel.upper())
         former = self._levels
         self._levels = levels_in(config.log_levels)
         for module, level in (dict.fromkeys(former, "notset") | self._levels).items():

@@ -74,7 +74,7 @@ def diagnose(process: ProcessStatus, *, pending_bytes: int, budget_bytes: int) -
         found.append(
             f"Memory usage peaked at {process.memory_peak_bytes} bytes and is now {process.memory_bytes} "
             "bytes. Such peaks are caused by very large commands or by clients that do not read replies; see "
-            "proto-max-bulk-len and output-buffer-bytes-max."
+            "proto-max-bulk-len and client-output-buffer-limit."
         )
     if pending_bytes > _CLIENTS_SHARE_MAX * process.memory_bytes:
         found.append(

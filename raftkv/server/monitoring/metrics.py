@@ -207,7 +207,7 @@ METRICS: Final = {
         ),
         Metric(
             "redis_config_maxclients", "gauge",
-            "Maximum number of client connections.", lambda s: s.context.config.clients_max,
+            "Maximum number of client connections.", lambda s: s.context.config.maxclients,
         ),
         Metric(
             "redis_connections_received_total", "counter",

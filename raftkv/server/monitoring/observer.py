@@ -20,8 +20,8 @@ class Observer:
         self._clock = clock
         self._loop = loop
         self.statistics = Statistics(
-            SlowLog(count_max=config.slowlog_count_max),
-            LatencyMonitor(threshold_ms=config.latency_threshold_ms),
+            SlowLog(count_max=config.slowlog_max_len),
+            LatencyMonitor(threshold_ms=config.latency_monitor_threshold),
             rates=Rates(clock.now_ns()),
         )
 

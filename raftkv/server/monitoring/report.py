@@ -93,7 +93,7 @@ class NodeReport(Struct):
     memory_bytes: int
     #: Number of client connections, excluding the one that requested this report.
     clients_count: int
-    clients_max: int
+    maxclients: int
 
     #: The Raft timing settings, by name.
     timing: dict[str, int]

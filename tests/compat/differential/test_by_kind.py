@@ -325,7 +325,6 @@ def test_every_parameter_of_redis_is_a_setting_or_tuning_or_rejected(connect: Co
     twins = connect()
     names = {name.decode() for name in twins.ask("CONFIG GET *")[1][::2]}
     names -= {setting.redis_name for setting in SETTINGS}
-    names -= {"client-output-buffer-limit"}
     assert {name for name in names if not name.startswith("tls-")} == {
         *(TUNING.keys() - LATER_TUNING.keys()),
         *LEGACY_NAMES,

@@ -64,7 +64,7 @@ def test_an_unknown_variable_is_ignored_with_a_warning(tmp_path: Path) -> None:
 
 def test_unknown_flag_suggests_the_closest_match(tmp_path: Path) -> None:
     """Abbreviations are rejected, because a future setting could make them ambiguous."""
-    for given, nearest in (("--prot", "--port"), ("--clients-ma", "--clients-max")):
+    for given, nearest in (("--prot", "--port"), ("--maxclient", "--maxclients")):
         done = raftkv("serve", given, "1", cwd=tmp_path)
         assert (done.returncode, done.stdout) == (2, "")
         _, _, complaint = done.stderr.partition(f"No such option: {given} ")

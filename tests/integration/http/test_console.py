@@ -109,7 +109,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         "json": (["JSON.SET", "k:json", "$", json.dumps(document)], "JSON · "),
         HOSTILE: (["SET", f"k:{HOSTILE}", ""], "string · 0 B"),
     }
-    with Cluster(tmp_path, node_count=1, settings={"slowlog_slower_than_us": 0}, with_http=True) as cluster:
+    with Cluster(tmp_path, node_count=1, settings={"slowlog_log_slower_than": 0}, with_http=True) as cluster:
         node = started(cluster)
         others = [word for number in range(250) for word in (f"other:{number}", "")]
         binary = ["SET", {"base64": "azr/"}, {"base64": "AP8="}]
@@ -140,7 +140,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
 
 def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_path: Path) -> None:
     (sentinel_port,) = free_ports(1)
-    settings = {"slowlog_slower_than_us": 0, "sentinel_port": sentinel_port, "sentinel_name": "shop"}
+    settings = {"slowlog_log_slower_than": 0, "sentinel_port": sentinel_port, "sentinel_name": "shop"}
     with Cluster(tmp_path, node_count=1, settings=settings, with_http=True) as cluster:
         node = started(cluster)
         assert (

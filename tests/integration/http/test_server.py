@@ -27,7 +27,7 @@ CONSOLE = Path(__file__).parents[3] / "raftkv/server/http/console"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    directory, settings = tmp_path_factory.mktemp("locked"), {"requirepass": "sesame", "clients_max": 1}
+    directory, settings = tmp_path_factory.mktemp("locked"), {"requirepass": "sesame", "maxclients": 1}
     with Cluster(directory, node_count=1, settings=settings, with_http=True) as cluster:
         cluster.start()
         cluster.wait_for(lambda: status_of(cluster.node(1).http_port, "/readyz") == 200, "a node")

@@ -21,9 +21,9 @@ SETTINGS: dict[str, int | str] = {
     "election_timeout_ms": 5000,
     "request_timeout_ms": 50_000,
     "leader_wait_ms": 50_000,
-    "output_buffer_bytes_max": 4 * _MB,
-    "bulk_bytes_max": 80 * _MB,  # so that long arguments reach the limit of the query buffer
-    "query_buffer_bytes_max": 8 * _MB,
+    "client_output_buffer_limit": "normal 4mb 0 0",
+    "proto_max_bulk_len": 80 * _MB,  # so that long arguments reach the limit of the query buffer
+    "client_query_buffer_limit": 8 * _MB,
     "command_bytes_max": 2 * _MB,
     "uncommitted_bytes_max": 4 * _MB,
     "cache_bytes_max": 4 * _MB,

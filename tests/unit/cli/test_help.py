@@ -67,9 +67,9 @@ def test_every_setting_is_described() -> None:
         assert (entry in text) != setting.is_hidden
 
 
-@pytest.mark.parametrize("word", ["clients_max", "clients-max", "RAFTKV_CLIENTS_MAX", "maxclients"])
+@pytest.mark.parametrize("word", ["peer_port", "peer-port", "RAFTKV_PEER_PORT", "cluster-port"])
 def test_a_setting_is_found_by_each_of_its_names(word: str) -> None:
-    assert "--clients-max, " in help_text(ROOT, ["settings", word])
+    assert "--peer-port, " in help_text(ROOT, ["settings", word])
 
 
 @pytest.mark.parametrize("line", ["nothing", "member nothing", "settings nothing"])

@@ -155,8 +155,8 @@ class Connection(asyncio.Protocol):
         if (socket := transport.get_extra_info("socket")) is not None:
             self.state.file_descriptor = socket.fileno()
         self.state.created_ms = self._context.clock.wall_ms()
-        if self._context.config.tcp_keepalive_s:
-            probe_when_idle(transport, after_s=self._context.config.tcp_keepalive_s)
+        if self._context.config.tcp_keepalive:
+            probe_when_idle(transport, after_s=self._context.config.tcp_keepalive)
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             certificate = tls.getpeercert()
             self.state.is_tls = True
@@ -438,7 +438,7 @@ class Connection(asyncio.Protocol):
         if is_finished and now_ns - self.active_ns > _NS_PER_S:
             self.close()
         is_listener = self.session.is_subscribed or self.session.is_monitor
-        timeout_s = 0 if is_listener else self._context.config.idle_timeout_s
+        timeout_s = 0 if is_listener else self._context.config.timeout
         if not timeout_s:
             return
         if (taken_bytes := self._count_taken(transport)) != self._taken_bytes:
@@ -543,10 +543,8 @@ class Connection(asyncio.Protocol):
 
     def _output_limits(self) -> tuple[int, int, int]:
         """Return the output buffer limits: (hard bytes, soft bytes, soft seconds). 0 bytes is no limit."""
-        config = self._context.config
-        limits = (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
+        *limits, soft_s = self._context.output_limits
         hard, soft = [limit and max(limit, _OUTPUT_BYTES_MIN) for limit in limits]
-        soft_s = config.output_buffer_soft_s
         if self.session.is_subscribed:
             hard = min(hard or _SUBSCRIBER_BYTES_MAX, _SUBSCRIBER_BYTES_MAX)
             if not 0 < soft <= _SUBSCRIBER_SOFT_BYTES_MAX:
@@ -572,7 +570,7 @@ class Connection(asyncio.Protocol):
         # This need not run for every chunk, because the queue grows no faster than bytes arrive.
         queue = self.request_queue
         held_bytes = self.client.request_bytes + self.session.transaction_bytes
-        limit_bytes = self._context.config.query_buffer_bytes_max  # redis client-query-buffer-limit
+        limit_bytes = self._context.config.client_query_buffer_limit
         if held_bytes > limit_bytes and queue.size_bytes + self.session.transaction_bytes > limit_bytes:
             self.cut_off("query", "query buffer limit exceeded")
         elif queue.incomplete_bytes > self._budget.third_bytes:
@@ -658,7 +656,7 @@ class Connection(asyncio.Protocol):
             self.kill()  # not logged, because anyone could flood the log this way
             self._context.count_cut_off("total")
         elif must_close:
-            self.cut_off("total", "total client buffers exceed clients_bytes_max")
+            self.cut_off("total", "total client buffers exceed maxmemory_clients")
         elif is_mostly_transaction and self.client.maybe_abort_transaction(errors.EXEC_NO_MEMORY):
             log.warning("aborting the transaction of client %s: %s", self.state.address, _MEMORY_NEEDED)
             self._on_granted(0)

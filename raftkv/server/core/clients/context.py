@@ -36,7 +36,7 @@ from raftkv.server.core.command_table import (
     Sliced,
     Suspended,
 )
-from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig, output_limits_in
 from raftkv.server.core.executor.callbacks import ServerCallbacks
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.parser import RequestLimits
@@ -110,6 +110,7 @@ class ServerContext:
         "node",
         "other_shards",
         "output_bytes",
+        "output_limits",
         "parser_limits",
         "pause",
         "pubsub",
@@ -193,11 +194,12 @@ class ServerContext:
         self._slice_end_ns = NEVER_NS
 
     def adopt(self, config: ServerConfig) -> None:
-        """Apply a new configuration, and recompute the request size limits."""
+        """Apply a new configuration, and recompute the limits on requests and replies."""
         self.config = config
         #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
         self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
-        self.parser_limits = RequestLimits(bulk_bytes_max=config.bulk_bytes_max)
+        self.parser_limits = RequestLimits(bulk_bytes_max=config.proto_max_bulk_len)
+        self.output_limits = output_limits_in(config.client_output_buffer_limit)
 
     def count_allocated(self, size_bytes: int) -> None:
         self.allocated_bytes += size_bytes
@@ -258,7 +260,7 @@ class ServerContext:
 
         Its duration is recorded as 0, because time spent blocked does not count, as in Redis.
         """
-        if self.config.slowlog_slower_than_us == 0:
+        if self.config.slowlog_log_slower_than == 0:
             time_s = self.clock.wall_ms() // 1000
             self._slowlog.note(
                 args,

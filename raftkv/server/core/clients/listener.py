@@ -198,7 +198,7 @@ class Clients:
         await asyncio.sleep(0)  # the transports call `connection_lost`
 
     def connect(self, transport: asyncio.Transport) -> Connection:
-        """Create a connection in non-cluster mode for an HTTP request. It is exempt from `clients_max`."""
+        """Create a connection in non-cluster mode for an HTTP request. It is exempt from `maxclients`."""
         connection = Connection(
             self.context,
             next(self._ids),
@@ -231,7 +231,7 @@ class Clients:
         if not connection.session.is_http:
             config = self.context.config
             has_memory = self._connections_bytes + size_bytes <= config.connections_bytes_max
-            if len(self._connections) >= config.clients_max or not has_memory:
+            if len(self._connections) >= config.maxclients or not has_memory:
                 self.rejected_count += 1
                 return False
             self.accepted_count += 1
@@ -352,7 +352,7 @@ class Clients:
         buffers = ClientBuffers()
         for connection in list(self._connections.values()):
             is_ending = connection.drop_ns or connection.discards_input
-            if connection.is_slow or is_ending or self.context.config.idle_timeout_s:
+            if connection.is_slow or is_ending or self.context.config.timeout:
                 connection.check(now_ns)
             state = connection.state
             may_have_grown = connection.active_ns >= self._checked_ns or state.is_backed_up

@@ -59,8 +59,8 @@ class SmallestNode:
 
 def node_sizes(memory: int) -> dict[str, int]:
     """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`."""
-    # The budget for requests and replies is sized for the highest possible `bulk_bytes_max`, not the current
-    # one, so large stored values remain readable after the setting is lowered.
+    # The budget for requests and replies is sized for the highest possible `proto_max_bulk_len`, not the
+    # current one, so large stored values remain readable after the setting is lowered.
     in_flight_bytes = min(memory * 3 // 8, (memory - _FIXED_BYTES) // 2)
     return {
         "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),
@@ -92,7 +92,7 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     if isinstance(wanted_bulk_bytes, Derived):
         bulk_bytes = Derived(usual_bytes)
     return {
-        "bulk_bytes_max": bulk_bytes,
+        "proto_max_bulk_len": bulk_bytes,
         "command_bytes_max": min(max(bulk_bytes, usual_bytes) * 5 // 4, COMMAND_BYTES_MAX),
         # A script's command or result may use half of this limit, which must fit the largest value.
         # The 48 MB leave room for the tables that `lua.decoders` builds without a check.

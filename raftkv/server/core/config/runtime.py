@@ -1,6 +1,6 @@
 """Implements CONFIG GET, SET and REWRITE: shows and changes the settings of a running node.
 
-Settings use the Redis parameter names. A setting with no Redis equivalent uses its own name, with dashes.
+A parameter's name is the setting's key with dashes, except for addresses and paths (`Setting.redis_name`).
 Redis parameters that are not configurable in raftkv are shown with their fixed values; see also `tuning`.
 
 A value comes from one of these sources, in increasing order of precedence:
@@ -25,7 +25,7 @@ from pathlib import Path
 from raftkv.engine.config.settings import ConfigError, RuntimeSettings
 from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
 from raftkv.server.core.config.memory import SMALLEST_NODE, SmallestNode
-from raftkv.server.core.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig
+from raftkv.server.core.config.settings import EventClasses, ServerConfig, output_limits_in
 from raftkv.server.core.config.sources import DERIVED_FROM, SETTINGS, Setting, read_toml, toml_value
 from raftkv.server.core.config.tuning import LEGACY_NAMES, TUNING
 
@@ -54,8 +54,8 @@ _FIXED: Mapping[str, str] = {
 }
 
 _OTHER_NAMES: Mapping[str, tuple[str, ...]] = {
-    "slowlog_slower_than_us": ("commandlog-execution-slower-than",),
-    "slowlog_count_max": ("commandlog-slow-execution-max-len",),
+    "slowlog_log_slower_than": ("commandlog-execution-slower-than",),
+    "slowlog_max_len": ("commandlog-slow-execution-max-len",),
 }
 _BY_NAME: Mapping[str, Setting] = {
     name: setting for setting in SETTINGS for name in (setting.redis_name, *_OTHER_NAMES.get(setting.key, ()))
@@ -74,17 +74,8 @@ _STORABLE: Mapping[str, Setting] = {
 #: Read-only derived sizes that CONFIG GET shows. Maps each parameter name to its `ServerConfig` field.
 _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
-_OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
 #: The names of all parameters that CONFIG GET shows, in order.
-SHOWN_NAMES = tuple(sorted({*TUNING, *LEGACY_NAMES, *_FIXED, *_BY_NAME, *_DERIVED, _OUTPUT_LIMITS}))
-_REDIS_LOG_LEVELS: Mapping[str, str] = {
-    "debug": "debug",
-    "verbose": "info",
-    "notice": "info",
-    "warning": "warning",
-    "error": "error",
-    "info": "info",
-}
+SHOWN_NAMES = tuple(sorted({*TUNING, *LEGACY_NAMES, *_FIXED, *_BY_NAME, *_DERIVED}))
 
 
 class SettingRefused(Exception):
@@ -167,7 +158,7 @@ class ServerSettings(RuntimeSettings):
 
     def _check_memory(self, changes: Mapping[str, object]) -> None:
         """Raise SettingRefused if `changes` sets a value size limit too high for some node's memory."""
-        if isinstance(bulk_bytes := changes.get("bulk_bytes_max"), int):
+        if isinstance(bulk_bytes := changes.get("proto_max_bulk_len"), int):
             own = SmallestNode(self.config.memory, f"node {self.config.node_id}")
             if problem := (self.find_smallest_node() or own).value_size_error(bulk_bytes):
                 raise _refused("proto-max-bulk-len", problem)
@@ -180,8 +171,8 @@ class ServerSettings(RuntimeSettings):
             changed = replace(config, **changes)  # type: ignore[arg-type]  # validated when parsed
         except ConfigError as refusal:
             raise _refused(refusal.key or "?", refusal.reason) from None
-        capacity = self._client_capacity(changed.clients_max)
-        if changed.clients_max > max(capacity, config.clients_max):
+        capacity = self._client_capacity(changed.maxclients)
+        if changed.maxclients > max(capacity, config.maxclients):
             reason = "The operating system is not able to handle the specified number of clients, try with"
             raise _refused("maxclients", f"{reason} {capacity}")
         if tls_keys := [key for key in changes if key.startswith("tls_")]:
@@ -230,7 +221,7 @@ class ServerSettings(RuntimeSettings):
             if self.stored.get(name) == text and self.ignored.get(name) == ignored.get(name):
                 continue
             if name == SMALLEST_NODE:
-                self._log_smallest(SmallestNode.parse(text), config.bulk_bytes_max)
+                self._log_smallest(SmallestNode.parse(text), config.proto_max_bulk_len)
             else:
                 self._log_stored(name, text, ignored.get(name))
         self.stored = stored
@@ -300,7 +291,7 @@ class ServerSettings(RuntimeSettings):
         return replace(self._start, smallest_memory=smallest.memory) if smallest else self._start
 
     def _log_smallest(self, smallest: SmallestNode, bulk_bytes: int) -> None:
-        level = logging.WARNING if bulk_bytes < self.config.bulk_bytes_max else logging.INFO
+        level = logging.WARNING if bulk_bytes < self.config.proto_max_bulk_len else logging.INFO
         message = "%s has the least memory (%d MB); proto-max-bulk-len is %d"
         log.log(level, message, smallest.name, smallest.memory >> 20, bulk_bytes, extra={"event": "setting"})
 
@@ -355,11 +346,9 @@ class ServerSettings(RuntimeSettings):
         config = self.config
         if name == "requirepass":
             return config.requirepass and "(hidden)"
-        if name == "loglevel" and config.log_level == "info":
-            return "notice"
         if name == _OUTPUT_LIMITS:
-            normal = " ".join([str(getattr(config, key)) for key in _OUTPUT_LIMIT_KEYS])
-            return f"normal {normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
+            normal = _normal_limits(config.client_output_buffer_limit)
+            return f"{normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
         if name in _DERIVED:
             return str(getattr(config, _DERIVED[name]))
         if (setting := _BY_NAME.get(name)) is not None:
@@ -375,19 +364,17 @@ def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:
     return SmallestNode.parse(stored[SMALLEST_NODE]) if SMALLEST_NODE in stored else None
 
 
-def stored_names(given: str) -> list[str]:
-    """Return the names under which the CONFIG parameter `given` is kept in the replicated settings.
+def stored_name(given: str) -> str:
+    """Return the name under which the CONFIG parameter `given` is kept in the replicated settings.
 
-    Only `client-output-buffer-limit` has several. An unknown name is returned in lowercase, because a newer
-    release may have stored it. Raises SettingRefused for a per-node setting.
+    An unknown name is returned in lowercase, because a newer release may have stored it. Raises
+    SettingRefused for a per-node setting.
     """
     name = given.lower()
-    if name == _OUTPUT_LIMITS:
-        return [_BY_KEY[key].redis_name for key in _OUTPUT_LIMIT_KEYS]
     setting = _BY_NAME.get(name)
     if setting is not None and setting.scope is not Scope.CLUSTER:
         raise SettingRefused(f"ERR '{given}' is a per-node setting, not a cluster-wide setting")
-    return [name if setting is None else setting.redis_name]
+    return name if setting is None else setting.redis_name
 
 
 def is_storable(name: str) -> bool:
@@ -416,7 +403,7 @@ def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
 def _check_name(given: str) -> None:
     """Raise SettingRefused if a parameter does not exist or cannot be changed at runtime."""
     name = given.lower()
-    if _tuning_name(name) or name in _FIXED or name == _OUTPUT_LIMITS:
+    if _tuning_name(name) or name in _FIXED:
         return
     if name in _DERIVED:
         raise _refused(given, f"it is derived from {DERIVED_FROM[_DERIVED[name]]}; set that instead")
@@ -442,30 +429,16 @@ def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
             raise _refused(name, f"raftkv only supports {_FIXED[name]!r}")
         return {}
     if name == _OUTPUT_LIMITS:
-        return _output_limits(value)
-    if name == "loglevel":
-        if value.lower() not in _REDIS_LOG_LEVELS:
-            words = ", ".join(_REDIS_LOG_LEVELS)
-            raise _refused(name, f"argument(s) must be one of the following: {words}")
-        return {"log_level": _REDIS_LOG_LEVELS[value.lower()]}
-    if name == "maxmemory-policy":
-        return {"maxmemory_policy": _policy_of(value.lower())}
+        normal = _normal_limits(value)
+        return {"client_output_buffer_limit": normal} if normal else {}
+    if name == "maxmemory-policy" and value.lower() in ("allkeys-lfu", "volatile-lfu"):
+        raise _refused(name, f"LFU policies are not supported; use {value.lower().replace('lfu', 'lru')}")
     if name == "maxmemory-clients" and re.fullmatch("[0-9]{1,18}%", value):
         if (percent := int(value[:-1])) > 100:
             raise _refused(name, "percentage argument must be less or equal to 100")
-        return {"clients_bytes_max": memory_bytes * percent // 100}
+        return {"maxmemory_clients": memory_bytes * percent // 100}
     setting = _BY_NAME[name]
     return {setting.key: _parsed(name, setting.kind, value)}
-
-
-def _policy_of(word: str) -> str:
-    if word in ("allkeys-lfu", "volatile-lfu"):
-        reason = f"LFU policies are not supported; use {word.replace('lfu', 'lru')}"
-        raise _refused("maxmemory-policy", reason)
-    if word not in EVICTION_POLICIES:
-        reason = f"argument(s) must be one of the following: {', '.join(EVICTION_POLICIES)}"
-        raise _refused("maxmemory-policy", reason)
-    return word
 
 
 def _tuning_name(given: str) -> str:
@@ -486,8 +459,6 @@ def _tuning_value(given: str, value: str) -> str:
     word = value.lower()
     if isinstance(kind, Flag) and word not in ("yes", "no"):
         raise _refused(given, "argument must be 'yes' or 'no'")
-    if isinstance(kind, Choice) and word not in kind.choices:
-        raise _refused(given, f"argument(s) must be one of the following: {', '.join(kind.choices)}")
     parsed = _parsed(given, kind, word)
     return str(parsed) if isinstance(kind, Integer) else word
 
@@ -498,6 +469,11 @@ def _refused(name: str, reason: str) -> SettingRefused:
 
 def _parsed(name: str, kind: Kind, value: str) -> object:
     """Parse the `value` of the CONFIG parameter `name`. Raises SettingRefused with the Redis error text."""
+    if isinstance(kind, Choice):
+        for choice in kind.choices:
+            if choice.lower() == value.lower():
+                return choice
+        raise _refused(name, f"argument(s) must be one of the following: {', '.join(kind.choices)}")
     try:
         return kind.parse(value)
     except ValueError:
@@ -517,28 +493,10 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
     raise _refused(name, reason)
 
 
-def _output_limits(value: str) -> dict[str, object]:
-    """Parse a `client-output-buffer-limit` value, and return {`ServerConfig` field name: limit}.
-
-    `value` has groups of `<class> <hard> <soft> <seconds>`. Classes other than `normal` are validated but
-    ignored. Raises SettingRefused if the value is invalid.
-    """
-    words = value.split(" ") if value else []
-    if len(words) % 4:
-        raise _refused(_OUTPUT_LIMITS, "Wrong number of arguments in buffer limit configuration.")
-    changes: dict[str, object] = {}
-    for place in range(0, len(words), 4):
-        kind, hard, soft, seconds = words[place : place + 4]
-        if kind.lower() not in ("normal", "pubsub", "slave", "replica"):
-            raise _refused(_OUTPUT_LIMITS, "Invalid client class specified in buffer limit configuration.")
-        try:
-            limits = {
-                key: _BY_NAME[key.replace("_", "-")].kind.parse(text)
-                for key, text in zip(_OUTPUT_LIMIT_KEYS, (hard, soft, seconds), strict=True)
-            }
-        except ValueError:
-            reason = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
-            raise _refused(_OUTPUT_LIMITS, reason) from None
-        if kind.lower() == "normal":
-            changes = limits
-    return changes
+def _normal_limits(value: str) -> str:
+    """Return the `normal` class of a `client-output-buffer-limit` in bytes, or "". Raises SettingRefused."""
+    try:
+        limits = output_limits_in(value)
+    except ValueError as refusal:
+        raise _refused(_OUTPUT_LIMITS, str(refusal)) from None
+    return "normal {} {} {}".format(*limits) if limits else ""

@@ -19,7 +19,6 @@ from raftkv.engine.config.addresses import (
 )
 from raftkv.engine.config.settings import COMMAND_BYTES_MAX, ConfigError, EngineConfig, is_loopback
 from raftkv.engine.config.values import (
-    LOG_LEVELS,
     Choice,
     Derived,
     Flag,
@@ -52,6 +51,9 @@ EVICTION_POLICIES = (
     "volatile-random",
     "volatile-ttl",
 )
+
+#: Redis's `verbose` and `notice` both mean `info`.
+_LOG_LEVELS = ("debug", "verbose", "notice", "warning", "error", "info")
 
 #: Each node connects to every other shard, so the number of connections grows quadratically.
 SHARDS_MAX = 128
@@ -86,6 +88,42 @@ class EventClasses(Kind):
         usual = "g$lshzxetd"
         letters = super().check(raw).replace("A", usual)
         return "".join([each for each in usual + "nocKE" if each in letters]).replace(usual, "A")
+
+
+class OutputLimits(Kind):
+    """Validates `client-output-buffer-limit`."""
+
+    def __init__(self) -> None:
+        super().__init__("'normal HARD SOFT SECONDS', such as 'normal 64mb 16mb 60'")
+
+    def is_valid(self, value: object) -> bool:
+        try:
+            return isinstance(value, str) and bool(output_limits_in(value))
+        except ValueError:
+            return False
+
+
+def output_limits_in(text: str) -> list[int]:
+    """Return [hard bytes, soft bytes, soft seconds] for the client class `normal`, or [] if it is not listed.
+
+    `text` has groups of `<class> <hard> <soft> <seconds>`. Other classes are validated but ignored. Raises
+    ValueError with the Redis error text.
+    """
+    words = text.split(" ") if text else []
+    if len(words) % 4:
+        raise ValueError("Wrong number of arguments in buffer limit configuration.")
+    size = Size(0, _TB)
+    limits = {}
+    for pos in range(0, len(words), 4):
+        name, hard, soft, seconds = words[pos : pos + 4]
+        if name.lower() not in ("normal", "pubsub", "slave", "replica"):
+            raise ValueError("Invalid client class specified in buffer limit configuration.")
+        try:
+            limits[name.lower()] = [size.parse(hard), size.parse(soft), _SECONDS.parse(seconds)]
+        except ValueError:
+            reason = "Error in hard, soft or soft_seconds setting in buffer limit configuration."
+            raise ValueError(reason) from None
+    return limits.get("normal", [])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,41 +228,36 @@ class ServerConfig(EngineConfig):
 
     # -- logging --
 
-    log_level: str = _setting(
-        "info",
-        Choice(LOG_LEVELS),
-        "Minimum log level.",
-        scope=Scope.NODE,
-    )
+    loglevel: str = _setting("notice", Choice(_LOG_LEVELS), "Minimum log level.", scope=Scope.NODE)
     log_levels: str = _setting("", ModuleLevels(), "Per-module log level overrides.", scope=Scope.NODE)
     log_format: str = _setting("text", Choice(("text", "json")), "Log output format.", scope=Scope.NODE)
 
     # -- clients --
 
-    clients_max: int = _setting(
+    maxclients: int = _setting(
         10_000,
         Integer(1, 1_000_000),
         "Maximum number of client connections.",
         scope=Scope.CLUSTER,
     )
     #: A client that waits for a reply is not idle.
-    idle_timeout_s: int = _setting(
-        0, _SECONDS, "Timeout for idle client connections. Set to 0 to disable.", scope=Scope.CLUSTER
+    timeout: int = _setting(
+        0, _SECONDS, "Timeout for idle clients, in seconds. Set to 0 to disable.", scope=Scope.CLUSTER
     )
     #: TCP sends three probes at intervals of a third of this time. Applies to new connections.
-    tcp_keepalive_s: int = _setting(
+    tcp_keepalive: int = _setting(
         300,
         _SECONDS,
-        "Idle time before TCP keepalive probes are sent to a client. Set to 0 to disable.",
+        "Idle time before TCP keepalive probes are sent to a client, in seconds. Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
-    query_buffer_bytes_max: int = _setting(
+    client_query_buffer_limit: int = _setting(
         1024 * _MB,
         Size(_MB, _TB),
         "Maximum query buffer size per client. Clients that exceed the limit are disconnected.",
         scope=Scope.CLUSTER,
     )
-    clients_bytes_max: int = _setting(
+    maxmemory_clients: int = _setting(
         0,
         Size(0, _TB),
         "Maximum total size of all client buffers."
@@ -232,27 +265,18 @@ class ServerConfig(EngineConfig):
         " Set to 0 for no limit.",
         scope=Scope.CLUSTER,
     )
-    bulk_bytes_max: int = _setting(
+    proto_max_bulk_len: int = _setting(
         _DERIVED,
         Size(_MB, COMMAND_BYTES_MAX),
         "Maximum size of a key, value or argument."
         " Memory on each node must be at least 24 times this value plus 128 MB.",
         scope=Scope.CLUSTER,
     )
-    output_buffer_bytes_max: int = _setting(
-        0,
-        Size(0, _TB),
-        "Disconnect clients whose output buffer exceeds this size. Set to 0 for no limit.",
+    client_output_buffer_limit: str = _setting(
+        "normal 0 0 0",
+        OutputLimits(),
+        "Output buffer limits per client, as `normal HARD SOFT SECONDS`. A size of 0 means no limit.",
         scope=Scope.CLUSTER,
-    )
-    output_buffer_soft_bytes_max: int = _setting(
-        0,
-        Size(0, _TB),
-        "Soft output buffer limit per client. Enforced after output_buffer_soft_s. Set to 0 for no limit.",
-        scope=Scope.CLUSTER,
-    )
-    output_buffer_soft_s: int = _setting(
-        0, _SECONDS, "Grace period for the soft output buffer limit.", scope=Scope.CLUSTER
     )
 
     # -- memory --
@@ -278,7 +302,7 @@ class ServerConfig(EngineConfig):
     cache_bytes_max: int = _DERIVED
     #: The memory budget for the requests and replies of all clients; see `MemoryBudget`.
     in_flight_bytes_max: int = _DERIVED
-    #: Memory limit for client connections, excluding their buffers. It can lower `clients_max`.
+    #: Memory limit for client connections, excluding their buffers. It can lower `maxclients`.
     connections_bytes_max: int = _DERIVED
     #: The largest reply that is not a single string. Its bytes are in memory twice while it is encoded.
     reply_bytes_max: int = _DERIVED
@@ -321,13 +345,13 @@ class ServerConfig(EngineConfig):
     # -- monitoring --
 
     #: Below 1000, every command is timed, which takes as long as running a short command.
-    slowlog_slower_than_us: int = _setting(
+    slowlog_log_slower_than: int = _setting(
         10_000,
         Integer(-1, _INT64_MAX),
         "Execution time threshold for the slow log, in microseconds. Set to -1 to disable.",
         scope=Scope.CLUSTER,
     )
-    slowlog_count_max: int = _setting(
+    slowlog_max_len: int = _setting(
         128,
         Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
         "Maximum number of slow log entries to retain.",
@@ -340,10 +364,10 @@ class ServerConfig(EngineConfig):
         " Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
-    latency_threshold_ms: int = _setting(
+    latency_monitor_threshold: int = _setting(
         0,
         Integer(0, _INT64_MAX),
-        "Minimum duration of events recorded by the latency monitor. Set to 0 to disable.",
+        "Minimum duration of events recorded by the latency monitor, in milliseconds. Set to 0 to disable.",
         scope=Scope.CLUSTER,
     )
 
@@ -476,11 +500,11 @@ class ServerConfig(EngineConfig):
 
 
 def _fill_sizes(config: ServerConfig) -> None:
-    """Derive the unset size limits from `memory`, and cap `bulk_bytes_max` to fit every node's memory."""
+    """Derive the unset size limits from `memory`, and cap `proto_max_bulk_len` to fit every node's memory."""
     sizes = node_sizes(config.memory)
     smallest_memory = min(config.memory, config.smallest_memory or config.memory)
-    sizes |= write_sizes(smallest_memory, config.bulk_bytes_max)
-    object.__setattr__(config, "bulk_bytes_max", sizes.pop("bulk_bytes_max"))
+    sizes |= write_sizes(smallest_memory, config.proto_max_bulk_len)
+    object.__setattr__(config, "proto_max_bulk_len", sizes.pop("proto_max_bulk_len"))
     for word in config.debug_sizes.split():
         key, _, text = word.partition("=")
         if key not in sizes:

@@ -37,23 +37,13 @@ TOOL_VARIABLES = (
     "RAFTKV_KEY_FILE",
     "RAFTKV_ENCRYPT_TO",
 )
-#: The Redis names of settings, where these are not simply the key with dashes.
+#: The names under which CONFIG GET shows addresses and paths, because Redis tools look for them there.
 _REDIS_NAMES = {
     "peer_port": "cluster-port",
     "announce_host": "cluster-announce-ip",
     "announce_port": "cluster-announce-port",
     "announce_peer_port": "cluster-announce-bus-port",
     "data_dir": "dir",
-    "log_level": "loglevel",
-    "clients_max": "maxclients",
-    "idle_timeout_s": "timeout",
-    "tcp_keepalive_s": "tcp-keepalive",
-    "query_buffer_bytes_max": "client-query-buffer-limit",
-    "clients_bytes_max": "maxmemory-clients",
-    "bulk_bytes_max": "proto-max-bulk-len",
-    "slowlog_slower_than_us": "slowlog-log-slower-than",
-    "slowlog_count_max": "slowlog-max-len",
-    "latency_threshold_ms": "latency-monitor-threshold",
     "announce_tls_port": "cluster-announce-tls-port",
 }
 #: Orders the server settings among the engine settings in the help and the docs. Each key, and the settings
@@ -62,8 +52,8 @@ _LISTED_AFTER = {
     "port": "bind",
     "announce_host": "peer_port",
     "requirepass": "cluster_secret_file",
-    "log_level": "data_mount",
-    "clients_max": "batch_wait_ms",
+    "loglevel": "data_mount",
+    "maxclients": "batch_wait_ms",
     "memory": "snapshot_rate_bytes_max",
     "script_ms_max": "slice_ms",
     "tls_auth_clients": "tls_ca_cert_file",
@@ -100,12 +90,12 @@ class Setting:
 
     @property
     def flag(self) -> str:
-        """The command-line flag, such as --log-level."""
+        """The command-line flag, such as --data-dir."""
         return "--" + self.key.replace("_", "-")
 
     @property
     def environment_name(self) -> str:
-        """The environment variable, such as RAFTKV_LOG_LEVEL."""
+        """The environment variable, such as RAFTKV_DATA_DIR."""
         return ENVIRONMENT_PREFIX + self.key.upper()
 
 
@@ -131,7 +121,7 @@ SETTINGS = _all_settings()
 _FOLLOW_VALUES = ("command_bytes_max", "script_bytes_max")
 #: Maps each derived size to the setting that it is derived from.
 DERIVED_FROM = {
-    each.name: "bulk_bytes_max (proto-max-bulk-len)" if each.name in _FOLLOW_VALUES else "memory"
+    each.name: "proto_max_bulk_len" if each.name in _FOLLOW_VALUES else "memory"
     for each in fields(ServerConfig)
     if isinstance(each.default, Derived) and not each.metadata
 }
@@ -166,8 +156,10 @@ def config_from(
         setting = _setting_named(key, source="flags", spellings=by_key)
         values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
     config = ServerConfig(**values)
-    if problem := SmallestNode(config.memory, "this node").value_size_error(values.get("bulk_bytes_max", 0)):
-        raise ConfigError(problem, key="bulk_bytes_max")
+    if problem := SmallestNode(config.memory, "this node").value_size_error(
+        values.get("proto_max_bulk_len", 0)
+    ):
+        raise ConfigError(problem, key="proto_max_bulk_len")
     return config
 
 
@@ -210,7 +202,9 @@ def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) 
         return spellings[name]
     if origin := DERIVED_FROM.get(name.removeprefix(ENVIRONMENT_PREFIX).lower()):
         raise ConfigError(f"{name!r} is derived from {origin}; set that instead", source=source)
-    near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
+    joined = name.replace("_", "")  # `log_level` means `loglevel`, although `log_levels` is more similar
+    near = [each for each in spellings if each.replace("_", "") == joined]
+    near += difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
     advice = f"did you mean {near[0]!r}?" if near else "valid settings are " + ", ".join(spellings)
     raise ConfigError(f"unknown setting {name!r}; {advice}", source=source)
 

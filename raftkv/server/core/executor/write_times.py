@@ -44,7 +44,7 @@ class WriteTimes:
         oldest: OldestWrite | None = batch.oldest
         sub_batches = batch.sub_batches
         config = self._settings.config
-        logs_all = not batch.synced_ns and 0 <= config.slowlog_slower_than_us < TIME_EACH_BELOW_US
+        logs_all = not batch.synced_ns and 0 <= config.slowlog_log_slower_than < TIME_EACH_BELOW_US
         if logs_all and not was_answered and result.replies is not None:
             # Before the replies, because the next request of a pipeline may be SLOWLOG GET.
             self._log_forwarded(batch, result.replies, (now_ns - batch.begin_ns) // 1000)
@@ -65,7 +65,7 @@ class WriteTimes:
         session, name, args = oldest
         table = session.node.commands
         # The slow log's own threshold alone is too low for this: on many disks, each fsync would exceed it.
-        if is_slow and not logs_all and 0 <= config.slowlog_slower_than_us * 1000 <= took_ns:
+        if is_slow and not logs_all and 0 <= config.slowlog_log_slower_than * 1000 <= took_ns:
             # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
             spec = table.find(args)
             shown = (
@@ -86,7 +86,7 @@ class WriteTimes:
         `took_us` is the batch's round-trip time to the leader, and is logged for each command. Blocking
         commands that are still waiting, according to `replies`, are skipped.
         """
-        if took_us < self._settings.config.slowlog_slower_than_us:
+        if took_us < self._settings.config.slowlog_log_slower_than:
             return
         remaining = iter(replies)
         for sink, _, commands in batch.commands_by_waiter():

@@ -18,7 +18,7 @@ class WrongType(Exception):
 
 
 class StringTooLong(Exception):
-    """A command would create a string longer than `bulk_bytes_max`."""
+    """A command would create a string longer than `proto_max_bulk_len`."""
 
 
 class TooSlow(LimitExceeded):

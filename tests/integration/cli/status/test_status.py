@@ -23,7 +23,7 @@ from tests.unit.cli.status.reports import listener, places_of, replies_of
 
 
 def test_command_line_api_and_metrics_report_the_same_health(tmp_path: Path) -> None:
-    with Cluster(tmp_path, with_http=True, settings={"clients_max": 8}) as nodes:
+    with Cluster(tmp_path, with_http=True, settings={"maxclients": 8}) as nodes:
         leader = nodes.start_and_wait()
         follower = nodes.followers()[0]
 

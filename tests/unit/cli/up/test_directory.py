@@ -44,7 +44,7 @@ def test_node_configuration_is_what_was_asked_for(tmp_path: Path) -> None:
     """The configuration file has the node's own ports, all members, and the given settings."""
     directory = ClusterDir(tmp_path / 'a "quoted" dir', ClusterShape(nodes=2, port=7301))
     texts = directory.config_texts(
-        {"RAFTKV_SLICE_MS": "4", "HOME": "/"}, {"log_level": "debug", "batch_wait_ms": "0.25"}
+        {"RAFTKV_SLICE_MS": "4", "HOME": "/"}, {"loglevel": "debug", "batch_wait_ms": "0.25"}
     )
     directory.close()
     assert sorted(texts) == [1, 2]
@@ -52,7 +52,7 @@ def test_node_configuration_is_what_was_asked_for(tmp_path: Path) -> None:
     assert (config.node_id, config.port, config.peer_port) == (2, 7302, 17302)
     assert [member.address for member in config.members] == ["127.0.0.1:7301", "127.0.0.1:7302"]
     assert config.data_dir == str(tmp_path / 'a "quoted" dir' / "node2")
-    assert (config.slice_ms, config.log_level, config.batch_wait_ms) == (4, "debug", 0.25)
+    assert (config.slice_ms, config.loglevel, config.batch_wait_ms) == (4, "debug", 0.25)
 
 
 def test_the_nodes_of_all_shards_share_the_memory_unless_it_is_given(tmp_path: Path) -> None:

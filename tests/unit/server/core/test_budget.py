@@ -211,7 +211,7 @@ def test_a_client_that_never_stops_sending_does_not_starve_the_others() -> None:
 
 
 def test_a_read_may_wait_for_memory_for_longer_than_the_timeouts() -> None:
-    node = small_node(idle_timeout_s=2)
+    node = small_node(timeout=2)
     readers = fill_with_unread_replies(node)
     downloading, uploading = Peer(node, ["GET large"]), Peer(node, [[b"SET", b"k", VALUE]])
     for _ in range(28):
@@ -400,9 +400,9 @@ def test_a_stalled_transaction_is_aborted_as_a_whole_and_its_connection_stays() 
     assert outcomes[1][2] == b"2"
 
 
-@pytest.mark.parametrize("clients_bytes_max", [0, 1 << 30])
-def test_a_stalled_upload_gets_an_error(clients_bytes_max: int) -> None:
-    node = small_node(clients_bytes_max=clients_bytes_max)
+@pytest.mark.parametrize("maxmemory_clients", [0, 1 << 30])
+def test_a_stalled_upload_gets_an_error(maxmemory_clients: int) -> None:
+    node = small_node(maxmemory_clients=maxmemory_clients)
     stalled = [node.connect_standalone() for _ in range(2)]
     for client in stalled:
         client.send_bytes(packed(["INCR n", [b"SET", b"k", bytes(900 * KB)]])[: 100 * KB])
@@ -535,7 +535,7 @@ def test_unauthenticated_clients_cannot_exhaust_the_budget(port: str) -> None:
 
 def test_maxmemory_clients_closes_the_largest_client_and_no_evict_clients_last() -> None:
     """Redis never closes those, but then the limit would not bound the node's memory."""
-    node = single_node(clients_bytes_max=4 << 20)
+    node = single_node(maxmemory_clients=4 << 20)
     protected, large, small = clients = [node.connect() for _ in range(3)]
     protected.send("CLIENT NO-EVICT ON")
     for client, size_kb in (protected, 2500), (large, 1200), (small, 500):

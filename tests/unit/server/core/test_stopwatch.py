@@ -67,7 +67,7 @@ def test_a_retry_of_once_is_logged_without_its_command() -> None:
 
 @pytest.mark.parametrize("pop", ["BLPOP a l 5", "BLMOVE l m LEFT LEFT 2.5", "BLMPOP 5 1 l LEFT"])
 def test_a_pop_that_has_waited_is_logged_as_it_was_sent(pop: str) -> None:
-    node = single_node(slowlog_slower_than_us=0)
+    node = single_node(slowlog_log_slower_than=0)
     assert node.connect_standalone().ask(pop) == []
     assert slow_commands(node) == []
     node.ask("LPUSH l x")
@@ -85,7 +85,7 @@ def test_a_blocking_read_is_logged_only_when_it_has_a_result() -> None:
 @pytest.mark.parametrize(("threshold_us", "is_logged"), [(20_001, False), (20_000, True), (-1, False)])
 def test_only_commands_that_reach_the_threshold_are_logged(threshold_us: int, is_logged: bool) -> None:
     """redis slowlog-log-slower-than"""
-    node = slow_node(slowlog_slower_than_us=1_000_000)
+    node = slow_node(slowlog_log_slower_than=1_000_000)
     node.ask(f"CONFIG SET slowlog-log-slower-than {threshold_us}")
     node.ask("MSET a 1")
     assert ("MSET a 1" in slow_commands(node)) == is_logged
@@ -98,7 +98,7 @@ def test_reads_of_one_batch_count_with_their_average() -> None:
 
 
 def test_a_low_threshold_logs_each_command_of_a_pipeline() -> None:
-    node = single_node(slowlog_slower_than_us=0)
+    node = single_node(slowlog_log_slower_than=0)
     pipeline = ["set a 1", "set b 2", "get a", "get b"]
     node.ask(*pipeline[:2])
     node.ask(*pipeline[2:])
@@ -106,7 +106,7 @@ def test_a_low_threshold_logs_each_command_of_a_pipeline() -> None:
 
 
 def test_the_histograms_sample_one_tick_in_a_hundred() -> None:
-    node = slow_node(slowlog_slower_than_us=-1)
+    node = slow_node(slowlog_log_slower_than=-1)
     client = node.connect()
     for _ in range(100):
         node.server.on_tick()
@@ -118,7 +118,7 @@ def test_the_histograms_sample_one_tick_in_a_hundred() -> None:
 
 
 def test_the_pauses_of_a_long_read_are_not_counted() -> None:
-    node = single_node(slowlog_slower_than_us=0)
+    node = single_node(slowlog_log_slower_than=0)
     node.connect_standalone().ask("MSET " + " ".join(f"{number} 1" for number in range(800)))
     clock = DrivenClock(step_ns=MILLISECOND)
     node.executor.stopwatch.now_ns = clock.now_ns
@@ -164,7 +164,7 @@ def test_requests_to_the_sentinel_port_stay_out_of_the_slow_log() -> None:
 
 def test_slow_commands_are_latency_events() -> None:
     """redis LATENCY: command, and fast-command for commands with that flag."""
-    node = slow_node(slowlog_slower_than_us=-1, latency_threshold_ms=20)
+    node = slow_node(slowlog_log_slower_than=-1, latency_monitor_threshold=20)
     events = node.server.observer.statistics.latency.events
     node.ask("MSET a 1")
     assert list(events) == ["command"]

@@ -89,9 +89,9 @@ def test_a_running_but_partitioned_voter_adds_no_failure_tolerance() -> None:
 
 def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report() -> None:
     """The CLI is rejected like any other client, whereas nodes query the peer port."""
-    cluster = three_nodes(clients_max=1)
+    cluster = three_nodes(maxclients=1)
     assert assess_group(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
-    cluster = three_nodes(clients_max=1)
+    cluster = three_nodes(maxclients=1)
     cluster[1].connect()
     reports = [node_report(node.server.probe) for node in cluster.nodes.values()]
     by_peers = assess_group(reports, {})

@@ -20,7 +20,7 @@ def noted(*occurrences: tuple[str, int, int]) -> Node:
 
     The threshold is 10 ms.
     """
-    node = single_node(latency_threshold_ms=10)
+    node = single_node(latency_monitor_threshold=10)
     assert node.clock.wall_ms() // 1000 == NOW_S
     for name, latency_ms, ago_s in occurrences:
         node.server.observer.statistics.latency.note(name, latency_ms, time_s=NOW_S - ago_s)

@@ -17,7 +17,7 @@ from raftkv.server.core.config.runtime import (
     SECRET_NAMES,
     SHOWN_NAMES,
     SettingRefused,
-    stored_names,
+    stored_name,
 )
 from raftkv.server.core.config.sources import SETTINGS
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
@@ -97,7 +97,7 @@ def _words_to_store(texts: dict[str, str]) -> Iterator[bytes]:
 
 
 def _names_to_reset(args: list[bytes]) -> list[bytes]:
-    return [_encoded(name) for arg in args for name in stored_names(decode_text(arg))]
+    return [_encoded(stored_name(decode_text(arg))) for arg in args]
 
 
 def _pairs_in(args: list[bytes]) -> list[str]:

@@ -106,7 +106,7 @@ def test_changes_of_shards_are_logged_but_not_the_rows_of_a_repair(
     node.ask("RAFT SHARD INIT")
     name = node.ask("CLUSTER MYID")[0].decode()
     step = '{"type":"Fence","shard_list":[1],"is_restored":false,"other":"s3cret"}'
-    node.set(slowlog_slower_than_us=0)
+    node.set(slowlog_log_slower_than=0)
     logged(caplog)
     changes = ["RAFT SHARD REMOVE 2", "RAFT SHARD MOVE 2 0 0", f"CLUSTER SETSLOT 0 NODE {name}"]
     changes += [f"CLUSTER MIGRATESLOTS SLOTSRANGE 0 0 NODE {name}", "RAFT SHARD SHARED"]

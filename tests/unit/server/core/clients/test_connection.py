@@ -325,7 +325,7 @@ def test_a_pop_takes_nothing_for_a_client_that_has_ended_during_an_outage() -> N
 
 
 def test_info_counts_a_client_that_is_closed_at_a_limit() -> None:
-    node = single_node(query_buffer_bytes_max=1 << 20)
+    node = single_node(client_query_buffer_limit=1 << 20)
     node.ask("MULTI", *[[b"SET", b"a", bytes(600_000)]] * 3)
     (stats,) = node.ask("INFO stats")
     assert b"query_buffer_limit_disconnections:1\r\nclient_output_buffer_limit_disconnections:0" in stats

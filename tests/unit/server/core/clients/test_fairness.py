@@ -16,7 +16,7 @@ from tests.support.driven.parts import Socket
 
 def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     """16 transactions with thousands of ACL LIST took 2.4 GB."""
-    node = single_node(clients_bytes_max=1 << 20)
+    node = single_node(maxmemory_clients=1 << 20)
     client = node.connect()
     node.ask("ACL SETUSER large ~" + "x" * 40_000)
     client.ask("MULTI", *["ACL LIST"] * 60)
@@ -35,7 +35,7 @@ def test_the_replies_of_a_finished_exec_no_longer_count() -> None:
 
 def test_small_unread_messages_count_towards_the_total_buffer_limit() -> None:
     """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
-    node = single_node(clients_bytes_max=1 << 20)
+    node = single_node(maxmemory_clients=1 << 20)
     clients = [node.connect() for _ in range(3)]
     for client in clients:
         client.ask("HELLO 3", "CLIENT TRACKING ON BCAST")
@@ -133,7 +133,7 @@ def test_reads_queued_between_writes_are_limited() -> None:
 
 
 def test_reads_behind_the_last_write_wait_for_a_slow_reader() -> None:
-    node = single_node(output_buffer_bytes_max=8 << 20)
+    node = single_node(client_output_buffer_limit="normal 8mb 0 0")
     client = node.connect()
     client.socket.is_stuck = True
     client.send([b"SET", b"a", bytes(256 << 10)], *["GET a"] * 60)
@@ -263,7 +263,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
 @pytest.mark.parametrize("count", [2000, 20_000])
 def test_many_short_requests_trigger_the_check_of_all_buffers(count: int) -> None:
     """Short requests take forty times their size after parsing."""
-    node = single_node(clients_bytes_max=1 << 20)
+    node = single_node(maxmemory_clients=1 << 20)
     clients = [node.connect() for _ in range(20_000 // count)]
     for client in clients:
         client.send_bytes(b"WAIT 9 0\n" + b"a\n" * count)

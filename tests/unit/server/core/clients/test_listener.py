@@ -177,7 +177,7 @@ def test_idle_clients_are_closed() -> None:
 
 def test_a_client_that_reads_its_replies_is_not_idle() -> None:
     """redis timeout: sent replies count like received requests. A client that reads nothing is closed."""
-    node = single_node(idle_timeout_s=2)
+    node = single_node(timeout=2)
     node.ask([b"SET", b"a", bytes(1000)])
     taking, stuck = node.connect(), node.connect()
     for client in (taking, stuck):
@@ -195,7 +195,7 @@ def test_a_client_that_reads_its_replies_is_not_idle() -> None:
 
 def test_a_closing_client_that_reads_nothing_is_disconnected() -> None:
     """redis timeout also applies after QUIT, after garbage, and after the end of the client's requests."""
-    node = single_node(idle_timeout_s=2)
+    node = single_node(timeout=2)
     client = node.connect()
     client.socket.is_stuck = client.socket.keeps_closing = True
     client.send("PING", "QUIT")
@@ -207,7 +207,7 @@ def test_a_closing_client_that_reads_nothing_is_disconnected() -> None:
 
 def test_a_client_beyond_maxclients_gets_an_error() -> None:
     """redis maxclients: a lower limit closes no existing connection."""
-    node = single_node(clients_max=2)
+    node = single_node(maxclients=2)
     first, _ = node.connect(), node.connect()
     first.ask("CONFIG SET maxclients 1")
     third = node.connect()
@@ -222,7 +222,7 @@ def test_a_client_beyond_maxclients_gets_an_error() -> None:
 @pytest.mark.parametrize(("setting_s", "expected"), [(0, [0]), (30, [1, 30, 10, 3]), (99999, [1, 32767])])
 def test_tcp_keepalive_probes_idle_clients(setting_s: int, expected: list[int]) -> None:
     """redis tcp-keepalive: the first probe after this time, then three at intervals of a third of it."""
-    node = single_node(tcp_keepalive_s=setting_s)
+    node = single_node(tcp_keepalive=setting_s)
     bound = socket.create_server(("127.0.0.1", 0))
     address = bound.getsockname()
 

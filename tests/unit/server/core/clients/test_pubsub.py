@@ -181,7 +181,7 @@ def test_a_subscription_takes_effect_before_the_leader_counts_it(is_transaction:
 
 
 def test_held_messages_count_toward_the_output_limit() -> None:
-    cluster = three_nodes(output_buffer_bytes_max=100_000)
+    cluster = three_nodes(client_output_buffer_limit="normal 100k 0 0")
     without_receipts(cluster)
     client = subscriber(cluster[2])
     for is_closed in False, True:
@@ -358,7 +358,7 @@ def test_slow_subscriber_is_closed(size_mb: int, seconds: int, is_closed: bool) 
 
 
 def test_subscribers_have_their_own_type_and_no_idle_timeout() -> None:
-    node = single_node(idle_timeout_s=1)
+    node = single_node(timeout=1)
     client, other = subscriber(node, "SUBSCRIBE a b", "PSUBSCRIBE p"), node.connect()
     node.cluster.run(3100)
     assert (client.is_closed, other.is_closed) == (False, True)

@@ -75,7 +75,7 @@ def test_another_request_between_allowed_gets_is_checked_separately(other: str, 
 
 
 def test_passwords_are_neither_stored_nor_shown() -> None:
-    cluster = three_nodes(slowlog_slower_than_us=0)
+    cluster = three_nodes(slowlog_log_slower_than=0)
     client = cluster[2].connect_standalone()
     changes = [
         APP,
@@ -500,7 +500,7 @@ def test_a_new_client_of_a_lagging_follower_needs_a_password_immediately() -> No
 
 @pytest.mark.parametrize("name", ["cluster-secret", "cluster_secret", "MASTERAUTH", "tls-key-file-pass"])
 def test_the_slow_log_hides_secrets_of_rejected_settings(name: str) -> None:
-    node = single_node(slowlog_slower_than_us=0)
+    node = single_node(slowlog_log_slower_than=0)
     assert "hidden" not in str(node.ask(f"CONFIG SET {name} hidden", "SLOWLOG GET"))
 
 

@@ -46,14 +46,14 @@ def test_default_is_the_lowest_limit_or_half_the_machine(
 @pytest.mark.parametrize(("memory_mb", "value_mb"), [(512, 16), (2048, 64), (4017, 125), (65536, 256)])
 def test_the_value_size_limit_grows_with_memory(memory_mb: int, value_mb: int) -> None:
     config = config_from({}, {}, {}, default_memory=memory_mb * MB)
-    assert (config.bulk_bytes_max, config.command_bytes_max) == (value_mb * MB, value_mb * MB * 5 // 4)
+    assert (config.proto_max_bulk_len, config.command_bytes_max) == (value_mb * MB, value_mb * MB * 5 // 4)
 
 
 @pytest.mark.parametrize("memory_mb", [256, 777, 2048, 10_240, 1 << 20])
 def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
     """This ensures that a write with an oversized reply is rolled back instead of failing after commit."""
-    config = ServerConfig(memory=memory_mb * MB, bulk_bytes_max=512 * MB)
-    assert config.bulk_bytes_max <= config.command_bytes_max <= config.reply_bytes_max
+    config = ServerConfig(memory=memory_mb * MB, proto_max_bulk_len=512 * MB)
+    assert config.proto_max_bulk_len <= config.command_bytes_max <= config.reply_bytes_max
     assert config.reply_bytes_max <= config.in_flight_bytes_max // 3
     assert config.command_bytes_max < config.peer_queue_bytes_max
 
@@ -61,14 +61,14 @@ def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
 def test_a_derived_size_is_rejected_with_the_setting_to_use() -> None:
     with pytest.raises(ConfigError, match="'cache_bytes_max' is derived from memory; set that instead"):
         config_from({"cache_bytes_max": "1gb"}, {}, {})
-    with pytest.raises(ConfigError, match="derived from bulk_bytes_max"):
+    with pytest.raises(ConfigError, match="derived from proto_max_bulk_len"):
         config_from({}, {"RAFTKV_COMMAND_BYTES_MAX": "1gb"}, {})
-    assert "(proto-max-bulk-len); set that" in str(single_node().ask("CONFIG SET command-bytes-max 1gb"))
+    assert "proto_max_bulk_len; set that" in str(single_node().ask("CONFIG SET command-bytes-max 1gb"))
 
 
 def limits_mb(*clusters: Cluster) -> set[float]:
     nodes = [node for cluster in clusters for node in cluster.nodes.values()]
-    return {node.settings.config.bulk_bytes_max / MB for node in nodes}
+    return {node.settings.config.proto_max_bulk_len / MB for node in nodes}
 
 
 def resize(cluster: Cluster, node_id: int, memory: int) -> None:
@@ -97,7 +97,7 @@ def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> 
 def test_an_explicit_redis_limit_survives_other_changes() -> None:
     node = single_node()
     node.ask("CONFIG SET maxmemory-clients 0", "CONFIG SET proto-max-bulk-len 80mb")
-    assert node.settings.config.clients_bytes_max == 0
+    assert node.settings.config.maxmemory_clients == 0
 
 
 def test_the_smallest_node_decides_and_is_named() -> None:

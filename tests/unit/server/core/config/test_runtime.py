@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.values import Scope
 from raftkv.server.core.config.runtime import SHOWN_NAMES, ServerSettings, SettingRefused
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import SETTINGS, config_from, read_toml, toml_value
@@ -36,13 +37,28 @@ def test_config_get_shows_every_setting() -> None:
     assert list(shown) == sorted(shown)
 
 
+def test_a_setting_that_can_change_at_runtime_has_one_name() -> None:
+    renamed = [each for each in SETTINGS if each.flag != f"--{each.redis_name}"]
+    assert [each.key for each in renamed if each.scope is not Scope.START] == []
+
+
+def test_the_output_of_config_get_is_valid_at_startup() -> None:
+    running = ServerSettings(ServerConfig())
+    shown = {
+        each.redis_name: running.shown(each.redis_name) for each in SETTINGS if each.scope is not Scope.START
+    }
+    flags = {name.replace("-", "_"): value for name, value in shown.items()}
+    started = ServerSettings(config_from({}, {}, flags))
+    assert {name: started.shown(name) for name in shown} == shown
+
+
 def test_config_set_changes_the_running_configuration() -> None:
     """The listener is called after the new configuration is in place."""
     notified: list[int] = []
     settings = ServerSettings(ServerConfig())
-    settings.watchers.append(lambda config: notified.append(config.clients_max))
+    settings.watchers.append(lambda config: notified.append(config.maxclients))
     settings.set("MaxClients", "12")
-    assert settings.config.clients_max == 12
+    assert settings.config.maxclients == 12
     assert settings.shown("maxclients") == "12"
     assert notified == [12]
 
@@ -52,14 +68,15 @@ def test_config_set_takes_units_and_classes() -> None:
     settings = ServerSettings(ServerConfig())
     settings.set("client-query-buffer-limit", "2mb")
     settings.set("client-output-buffer-limit", "")
-    assert settings.config.output_buffer_bytes_max == 0
+    assert settings.config.client_output_buffer_limit == "normal 0 0 0"
     settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
+    settings.set("client-output-buffer-limit", "pubsub 0 0 0")
     shown = settings.shown("client-output-buffer-limit")
     assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"
-    settings.set("loglevel", "warning")
+    settings.set("loglevel", "WARNING")
     config = settings.config
-    assert (config.query_buffer_bytes_max, config.output_buffer_bytes_max) == (2 << 20, 4 << 20)
-    assert config.log_level == "warning"
+    assert config.client_query_buffer_limit == 2 << 20
+    assert config.loglevel == "warning"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +119,7 @@ def test_config_set_returns_redis_errors(name: str, value: str, text: str) -> No
 
 def test_config_set_rejects_more_clients_than_the_system_has_files_for() -> None:
     """redis updateMaxclients: a lower number is always accepted."""
-    settings = ServerSettings(ServerConfig(clients_max=20), client_capacity=lambda wanted: min(wanted, 30))
+    settings = ServerSettings(ServerConfig(maxclients=20), client_capacity=lambda wanted: min(wanted, 30))
     settings.set("maxclients", "30")
     with pytest.raises(SettingRefused) as caught:
         settings.set("maxclients", "31")
@@ -111,7 +128,7 @@ def test_config_set_rejects_more_clients_than_the_system_has_files_for() -> None
         "The operating system is not able to handle the specified number of clients, try with 30"
     )
     settings.set("maxclients", "5")
-    assert settings.config.clients_max == 5
+    assert settings.config.maxclients == 5
 
 
 def test_config_set_of_several_is_all_or_nothing() -> None:
@@ -119,11 +136,11 @@ def test_config_set_of_several_is_all_or_nothing() -> None:
     settings = ServerSettings(ServerConfig())
     with pytest.raises(SettingRefused, match="'port'"):
         settings.set("maxclients", "5", "port", "1")
-    assert settings.config.clients_max == 10_000
+    assert settings.config.maxclients == 10_000
     with pytest.raises(SettingRefused, match=r"'MAXCLIENTS'.* - duplicate parameter"):
         settings.set("maxclients", "5", "MAXCLIENTS", "6")
     settings.set("maxclients", "5", "slice-ms", "4")
-    assert (settings.config.clients_max, settings.config.slice_ms) == (5, 4)
+    assert (settings.config.maxclients, settings.config.slice_ms) == (5, 4)
 
 
 def test_config_set_to_the_current_value_is_accepted() -> None:
@@ -151,7 +168,7 @@ def test_names_are_checked_before_values() -> None:
 
 FILE = b"""# A node.
 node_id = 1
-log_level = "debug"  # while we look for it
+loglevel = "debug"  # while we look for it
 
 disk_stall_ms=20
 [[members]]

@@ -55,7 +55,7 @@ OTHER_VALUES = {
     "data_mount": "/var/lib",
     "log_levels": "engine.transport=debug",
     "log_format": "json",
-    "log_level": "debug",
+    "loglevel": "debug",
     "election_timeout_ms": "1000",
     "heartbeat_interval_ms": "50",
     "busy_ms_max": "60000",
@@ -65,15 +65,13 @@ OTHER_VALUES = {
     "request_timeout_ms": "1000",
     "leader_wait_ms": "500",
     "batch_wait_ms": "0.5",
-    "clients_max": "100",
-    "idle_timeout_s": "60",
-    "tcp_keepalive_s": "0",
-    "query_buffer_bytes_max": "536870912",
-    "clients_bytes_max": "100mb",
-    "bulk_bytes_max": "80mb",
-    "output_buffer_bytes_max": "134217728",
-    "output_buffer_soft_bytes_max": "1048576",
-    "output_buffer_soft_s": "60",
+    "maxclients": "100",
+    "timeout": "60",
+    "tcp_keepalive": "0",
+    "client_query_buffer_limit": "536870912",
+    "maxmemory_clients": "100mb",
+    "proto_max_bulk_len": "80mb",
+    "client_output_buffer_limit": "normal 128mb 1mb 60",
     "snapshot_rate_bytes_max": "0",
     "memory": "1gb",
     "debug_sizes": "cache_bytes_max=1mb",
@@ -87,10 +85,10 @@ OTHER_VALUES = {
     "slice_ms": "5",
     "script_ms_max": "50",
     "command_modules": "limits.py,shop.commands",
-    "slowlog_slower_than_us": "0",
-    "slowlog_count_max": "5",
+    "slowlog_log_slower_than": "0",
+    "slowlog_max_len": "5",
     "slow_request_ms": "20",
-    "latency_threshold_ms": "100",
+    "latency_monitor_threshold": "100",
 } | TLS_VALUES
 
 
@@ -157,9 +155,9 @@ def test_a_sentinel_port_needs_a_port_to_name_and_a_name_of_one_word() -> None:
 
 def test_later_sources_win() -> None:
     """Defaults < file < environment < options."""
-    environ = {"RAFTKV_CLIENTS_MAX": "2", "RAFTKV_SLICE_MS": "2", "HOME": "/root"}
-    config = config_from({"clients_max": 1, "slice_ms": 1, "port": 7101}, environ, {"clients_max": "3"})
-    assert (config.clients_max, config.slice_ms, config.port) == (3, 2, 7101)
+    environ = {"RAFTKV_MAXCLIENTS": "2", "RAFTKV_SLICE_MS": "2", "HOME": "/root"}
+    config = config_from({"maxclients": 1, "slice_ms": 1, "port": 7101}, environ, {"maxclients": "3"})
+    assert (config.maxclients, config.slice_ms, config.port) == (3, 2, 7101)
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.key)
@@ -171,6 +169,7 @@ def test_shown_value_is_read_back(setting: Setting) -> None:
 
 def test_unknown_key_names_its_source_and_the_closest_match() -> None:
     """The error names the wrong key and the allowed ones."""
+    assert refusal({"log_level": "debug"}).endswith("did you mean 'loglevel'?")
     assert refusal({"elecion_timeout_ms": 1}) == (
         "node.toml: unknown setting 'elecion_timeout_ms'; did you mean 'election_timeout_ms'?"
     )
@@ -195,7 +194,9 @@ def test_unknown_key_names_its_source_and_the_closest_match() -> None:
         ("log_format", "xml", "one of text, json"),
         ("data_dir", "", "a non-empty line of text"),
         ("data_dir", "a\nb", "a non-empty line of text"),
-        ("clients_max", None, "an integer from 1 to 1000000"),
+        ("client_output_buffer_limit", "normal 1mb", "'normal HARD SOFT SECONDS'"),
+        ("client_output_buffer_limit", "pubsub 1mb 0 0", "'normal HARD SOFT SECONDS'"),
+        ("maxclients", None, "an integer from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
         ("log_tail_bytes", 1023, "a size from 1024 to "),
         ("members", 3, "a comma-separated list of [ID=]HOST:PORT"),
@@ -411,9 +412,9 @@ def test_members_without_ids_get_the_same_ids_in_any_order() -> None:
 
 
 def test_conflicting_limits_are_rejected() -> None:
-    """With a `bulk_bytes_max` above 512 MB, an entry might be too large to be sent."""
-    assert "from 1048576 to 536870912 bytes" in refusal({"bulk_bytes_max": "513mb"})
-    assert "this node is too small" in refusal({"bulk_bytes_max": "64mb", "memory": "1gb"})
+    """With a `proto_max_bulk_len` above 512 MB, an entry might be too large to be sent."""
+    assert "from 1048576 to 536870912 bytes" in refusal({"proto_max_bulk_len": "513mb"})
+    assert "this node is too small" in refusal({"proto_max_bulk_len": "64mb", "memory": "1gb"})
     assert refusal({"heartbeat_interval_ms": 300}) == (
         "heartbeat_interval_ms: 300 must be at most half of election_timeout_ms (500)"
     )

@@ -20,7 +20,7 @@ def described(node: Node, name: str) -> dict[bytes, bytes]:
 
 
 def timeouts(cluster: Cluster) -> list[int]:
-    return [node.settings.config.idle_timeout_s for node in cluster.nodes.values()]
+    return [node.settings.config.timeout for node in cluster.nodes.values()]
 
 
 def test_one_config_set_at_a_follower_reaches_all_nodes() -> None:
@@ -47,12 +47,12 @@ def test_raft_config_shows_scope_value_and_source() -> None:
 
 
 def test_a_stored_value_wins_over_the_file_until_it_is_reset(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = three_nodes(idle_timeout_s=50)
+    cluster = three_nodes(timeout=50)
     cluster[1].ask("CONFIG SET timeout 70", "FLUSHALL")
     cluster.run_seconds(1)
     cluster[3].flush()
     caplog.clear()
-    assert cluster.restart(3).clients.context.config.idle_timeout_s == 70  # before any leader contact
+    assert cluster.restart(3).clients.context.config.timeout == 70  # before any leader contact
     assert "cluster setting timeout is '70', which overrides '50' in this node's" in caplog.text
     cluster.run(300)
     assert cluster[3].ask("RAFT CONFIG RESET timeout") == [b"OK"]
@@ -89,9 +89,9 @@ def test_without_quorum_only_one_node_can_be_changed() -> None:
 def test_a_local_value_holds_until_the_setting_is_stored_again() -> None:
     node = single_node()
     node.ask("CONFIG SET timeout 70", "RAFT CONFIG LOCAL timeout 60", "CONFIG SET slice-ms 4")
-    assert node.settings.config.idle_timeout_s == 60
+    assert node.settings.config.timeout == 60
     node.ask("CONFIG SET timeout 70")
-    assert node.settings.config.idle_timeout_s == 70
+    assert node.settings.config.timeout == 70
 
 
 def test_a_local_value_gives_way_to_a_stored_one_that_it_contradicts() -> None:
@@ -117,7 +117,7 @@ def test_the_leader_rejects_changes_that_contradict_each_other() -> None:
 
 def test_a_node_ignores_the_values_that_it_cannot_use(caplog: pytest.LogCaptureFixture) -> None:
     settings = ServerSettings(
-        start := ServerConfig(script_ms_max=20_000, clients_max=20), client_capacity=lambda _wanted: 30
+        start := ServerConfig(script_ms_max=20_000, maxclients=20), client_capacity=lambda _wanted: 30
     )
     unusable = {
         "busy-ms-max": "9000",
@@ -127,7 +127,7 @@ def test_a_node_ignores_the_values_that_it_cannot_use(caplog: pytest.LogCaptureF
         "port": "1",
     }
     settings.load(unusable | {"timeout": "70"})
-    assert settings.config == replace(start, idle_timeout_s=70)
+    assert settings.config == replace(start, timeout=70)
     assert settings.ignored.keys() == unusable.keys()
     assert sum(record.levelno == logging.WARNING for record in caplog.records) == len(unusable)
 
@@ -161,7 +161,7 @@ def test_a_value_that_locks_out_all_clients_can_be_fixed_through_one_node() -> N
 
 def test_the_password_reaches_all_nodes_only_as_a_digest(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    cluster = three_nodes(requirepass="old", slowlog_slower_than_us=0)
+    cluster = three_nodes(requirepass="old", slowlog_log_slower_than=0)
     client = cluster[2].connect()
     client.ask("AUTH old")
     replies = client.ask("CONFIG SET requirepass sesame", "RAFT CONFIG LOCAL requirepass sesame")
@@ -189,4 +189,4 @@ def test_a_client_buffer_percentage_refers_to_node_memory() -> None:
     assert str(refused).endswith("percentage argument must be less or equal to 100")
     cluster.run(100)
     config = cluster[2].server.settings.config
-    assert config.clients_bytes_max == config.memory // 10
+    assert config.maxmemory_clients == config.memory // 10

@@ -218,7 +218,7 @@ def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.Monke
     if seed % 2:
         use_tiny_pages(monkeypatch)
     model = Model(seed)
-    leader = Replica(command_bytes_max=_COMMAND_BYTES_MAX, bulk_bytes_max=_COMMAND_BYTES_MAX // 2)
+    leader = Replica(command_bytes_max=_COMMAND_BYTES_MAX, proto_max_bulk_len=_COMMAND_BYTES_MAX // 2)
     leader.cleanup_count = 5
     follower = Replica()
 

@@ -266,7 +266,7 @@ def test_a_script_gets_only_the_time_that_its_transaction_has_left() -> None:
 
 def test_no_command_makes_a_string_beyond_proto_max_bulk_len() -> None:
     """SETRANGE with 40 bytes created a string of 512 MB, which blocked every node for seconds."""
-    replica = Replica(bulk_bytes_max=MB)
+    replica = Replica(proto_max_bulk_len=MB)
     for line in f"SETRANGE k {MB} x", f"SETBIT k {8 * MB} 1", f"BITFIELD k SET u8 {8 * MB} 1":
         assert replica.write(*words(line)) == STRING_TOO_LONG
     assert replica.write(b"RESTORE", b"k", b"0", sealed(b"\0" + bomb(4000))) == STRING_TOO_LONG

@@ -88,8 +88,8 @@ def test_the_slow_log_gets_one_command_of_a_slow_batch_with_its_client() -> None
     [
         {},
         {"slow_request_ms": 0},
-        {"slow_request_ms": 1, "slowlog_slower_than_us": -1},
-        {"slow_request_ms": 1, "slowlog_slower_than_us": 30_001},
+        {"slow_request_ms": 1, "slowlog_log_slower_than": -1},
+        {"slow_request_ms": 1, "slowlog_log_slower_than": 30_001},
     ],
 )
 def test_the_slow_log_only_gets_writes_that_reach_both_thresholds(settings: dict[str, int]) -> None:
@@ -130,7 +130,7 @@ def test_each_command_of_a_repeated_pipeline_is_measured() -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_threshold_of_zero_logs_each_command_once_at_the_node_of_its_client(node_id: int) -> None:
-    client = three_nodes(slowlog_slower_than_us=0)[node_id].connect_standalone()
+    client = three_nodes(slowlog_log_slower_than=0)[node_id].connect_standalone()
     requests = ["SLOWLOG RESET", "GET a", "SET a 1", "SET b 1", "RPUSH c 1", "blpop c 0", "EVAL return 0"]
     *_, entries = client.ask(*requests, "RAFT INFO JSON", "MULTI", "INCR a", "EXEC", "SLOWLOG GET -1")
     logged = [b" ".join(entry[3]).decode() for entry in reversed(entries)]

@@ -16,7 +16,7 @@ from tests.unit.server.scripting.lua.documents import (
 
 @pytest.fixture(scope="module")
 def engine() -> LuaEngine:
-    config = ServerConfig(bulk_bytes_max=1 << 20)
+    config = ServerConfig(proto_max_bulk_len=1 << 20)
     return LuaEngine(lambda: config)
 
 

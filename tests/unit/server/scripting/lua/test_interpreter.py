@@ -22,7 +22,7 @@ ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt")
 
 #: The engines of this file read their limits from here.
 LIMITS = SimpleNamespace(
-    script_ms_max=0, work_ms_max=60_000, bulk_bytes_max=16 << 20, script_bytes_max=48 << 20
+    script_ms_max=0, work_ms_max=60_000, proto_max_bulk_len=16 << 20, script_bytes_max=48 << 20
 )
 
 
@@ -179,7 +179,7 @@ def test_long_json_makes_the_round_trip(engine: LuaEngine) -> None:
 
 @pytest.mark.slow
 def test_sizes_follow_the_current_limit_for_values() -> None:
-    config = ServerConfig(bulk_bytes_max=1 << 20)
+    config = ServerConfig(proto_max_bulk_len=1 << 20)
     engine = LuaEngine(lambda: config)
     echo = "return #redis.call('echo', redis.call('zeros', %d))[1]"
     hold = "local t = {} for i = 1, 70 do t[i] = redis.call('zeros', 1e6 + i) end return #t"
@@ -187,6 +187,6 @@ def test_sizes_follow_the_current_limit_for_values() -> None:
     assert "proto-max-bulk-len" in repr(run(engine, echo % ((1 << 20) + 1)))
     assert "memory limit" in repr(run(engine, hold))
     assert run(engine, echo % 1) == 1
-    config = ServerConfig(bulk_bytes_max=32 << 20)
+    config = ServerConfig(proto_max_bulk_len=32 << 20)
     assert run(engine, echo % (32 << 20)) == 32 << 20
     assert run(engine, hold) == 70

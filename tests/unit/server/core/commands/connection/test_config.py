@@ -44,7 +44,7 @@ def test_set_changes_all_or_nothing() -> None:
     node = single_node()
     session = open_session(node)
     assert ask(session, "CONFIG", "SET", "disk-stall-ms", "50", "loglevel", "debug") is OK
-    assert (node.settings.config.disk_stall_ms, node.settings.config.log_level) == (50, "debug")
+    assert (node.settings.config.disk_stall_ms, node.settings.config.loglevel) == (50, "debug")
     refused = ask(session, "CONFIG", "SET", "disk-stall-ms", "60", "nosuch", "1")
     assert refused == Error("ERR Unknown option or number of arguments for CONFIG SET - 'nosuch'")
     assert node.settings.config.disk_stall_ms == 50
