@@ -15,10 +15,12 @@ import pytest
 from raftkv.engine.membership import rejoin
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory
-from raftkv.engine.storage.errors import LogCorrupted, NoSpaceForSnapshot
+from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, NoSpaceForSnapshot
+from raftkv.engine.storage.files import encode_fields
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
+from tests.unit.engine.offline.closed_node import fingerprint
 from tests.unit.replica.bank import until
 
 pytestmark = pytest.mark.raftkv_seeds(1)
@@ -129,6 +131,18 @@ async def test_a_replica_with_a_corrupt_file_replaces_itself(simulation: Simulat
     assert await rejoined(cluster, victim, victim) == 4
     assert await count_at(cluster[victim]) == 1
     assert not directories(cluster, victim, "kept")
+
+
+async def test_a_replica_with_an_older_format_does_not_replace_itself(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation)
+    await cluster.crash(victim)
+    path = path_of(cluster, victim)
+    for content in (b"raftkv 3\n", encode_fields({"format": 13, "level": 1, "needs": "0.1.0"})):
+        (path / "FORMAT").write_bytes(content)
+        before = fingerprint(path)
+        with pytest.raises(DataDirRefused, match="does not support format"):
+            await cluster.restart(victim)
+        assert fingerprint(path) == before
 
 
 @pytest.mark.slow

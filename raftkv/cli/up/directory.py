@@ -22,7 +22,7 @@ from pathlib import Path
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import ConfigError
-from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.format_file import refuse_unsupported_format
 from raftkv.server.core.config.memory import default_memory
 from raftkv.server.core.config.sources import SETTINGS, config_from, toml_value
 
@@ -147,7 +147,7 @@ class ClusterDir:
         """
         self.path = path
         self.shape = shape
-        refuse_development_format(self.data_path(1))
+        refuse_unsupported_format(self.data_path(1))
         path.mkdir(parents=True, exist_ok=True)
         self._lock = os.open(path / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:

@@ -20,7 +20,7 @@ from raftkv.engine.storage.directory import (
     read_identity,
 )
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
-from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.format_file import refuse_unsupported_format
 from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.log.backends import Storage, is_replica, storage_of
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
@@ -77,13 +77,13 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     """Take a shared lock on a data directory, so that no node can start on it while it is being read.
 
     Yields the open directory, unlocked if it has no LOCK file. Raises DataDirRefused if the directory is
-    missing, is in use, was created by a development build, or is no longer at `path` when the context exits.
+    missing, is in use, has an unsupported format, or is no longer at `path` when the context exits.
     """
     if not path.is_dir():
         raise DataDirRefused(path, "no such directory")
     with closing(DirectoryHandle(path)) as handle:
         try:
-            refuse_development_format(handle.path)
+            refuse_unsupported_format(handle.path)
             with suppress(FileNotFoundError):
                 handle.lock(is_shared=True)
             yield handle

@@ -49,7 +49,7 @@ from raftkv.engine.storage.files import (
     replace_file,
     sync_directory,
 )
-from raftkv.engine.storage.format_file import read_format, refuse_development_format, write_format
+from raftkv.engine.storage.format_file import read_format, write_format
 from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
@@ -538,7 +538,6 @@ def _restrict_permissions(path: Path) -> None:
 
 def check_format_is_known(path: Path) -> None:
     """Raise DataDirRefused unless the directory is empty or in a supported format. I/O errors propagate."""
-    refuse_development_format(path)
     if (path / RESTORING).exists():
         raise DataDirRefused(path, "found an interrupted restore; run it again, or empty the directory")
     has_data = (path / "IDENTITY").exists() and (path / "log").exists()

@@ -2,11 +2,12 @@
 
 The file is read first, so a release that does not support the format or the cluster version leaves the
 directory unchanged. Every release must write it with `files.encode_fields`, and keep the current fields.
-A checksum lets a node tell a corrupt file, which it can recover from, from one written by a newer release.
+A checksum lets a node tell a corrupt file, which it can recover from, from one written by another release.
 """
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -15,19 +16,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import decode_fields, encode_fields, read_file, replace_file
 from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
-_FORMAT: Final = 13
-_DEVELOPMENT_TEXT: Final = (
-    "unsupported format, written by a development build from before raftkv 0.1.0;"
-    " nothing was changed. Use an empty directory. To keep the data, run that build on this"
-    " directory and copy the keys to a new cluster with a client"
-)
-
-
-def refuse_development_format(path: Path) -> None:
-    """Raise DataDirRefused if a pre-release build created the data directory. I/O errors propagate."""
-    file = path / "FORMAT"
-    if file.is_file() and read_file(file).startswith(b"raftkv "):
-        raise DataDirRefused(path, _DEVELOPMENT_TEXT)
+_FORMAT: Final = 14
 
 
 def write_format(path: Path, version: int) -> None:
@@ -41,23 +30,36 @@ def read_format(path: Path) -> int:
 
     Raises DataDirRefused if the file is missing, corrupt or unsupported. I/O errors propagate.
     """
+    version = _version_in(path)
+    if version is None:
+        reason = "FORMAT file is missing or corrupt (you can copy it from another node)"
+        # Without IDENTITY, the directory may not be raftkv's.
+        raise DataDirRefused(path, reason, is_data_loss=(path / "IDENTITY").exists())
+    return version
+
+
+def refuse_unsupported_format(path: Path) -> None:
+    """Raise DataDirRefused if `path` has an intact FORMAT file that is unsupported. I/O errors propagate."""
+    if (path / "FORMAT").is_file():
+        _version_in(path)
+
+
+def _version_in(path: Path) -> int | None:
+    """Like `read_format`, but return None if the file is missing or corrupt."""
     try:
-        number, version, release = decode_fields(
-            read_file(path / "FORMAT"),
-            lambda fields: (int(fields["format"]), int(fields["level"]), str(fields["needs"])),
-        )
-    except (FileNotFoundError, ValueError) as error:
-        raise DataDirRefused(
-            path,
-            "FORMAT file is missing or corrupt (you can copy it from another node)",
-            is_data_loss=(path / "IDENTITY").exists(),  # otherwise the directory may not be raftkv's
-        ) from error
-    if number < _FORMAT:
-        raise DataDirRefused(path, _DEVELOPMENT_TEXT)
-    if number > _FORMAT:
-        raise DataDirRefused(
-            path, f"raftkv {__version__} does not support format {number}; use raftkv {release}"
-        )
+        number, version, release = _decode(read_file(path / "FORMAT"))
+    except (FileNotFoundError, ValueError):
+        return None
+    if number != _FORMAT:
+        remedy = f"raftkv {release}" if number > _FORMAT else "the build that wrote it, or an empty directory"
+        raise DataDirRefused(path, f"raftkv {__version__} does not support format {number}; use {remedy}")
     if version > newest_cluster_version():
         raise DataDirRefused(path, str(UnknownClusterVersion(version, release)))
     return version
+
+
+def _decode(content: bytes) -> tuple[int, int, str]:
+    """Return (format, cluster version, required release). Raises ValueError if `content` is corrupt."""
+    if line := re.match(rb"raftkv (10|[1-9])\b", content):  # these formats were a line of text
+        return int(line[1]), 0, ""
+    return decode_fields(content, lambda each: (int(each["format"]), int(each["level"]), str(each["needs"])))

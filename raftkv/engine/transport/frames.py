@@ -31,7 +31,6 @@ from zlib import crc32
 
 from raftkv.raft.types import ProtocolError
 
-#: Version of the handshake. Development builds before release 0.1.0 used the lower numbers.
 _HANDSHAKE_VERSION: Final = 6
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
@@ -177,8 +176,6 @@ class FrameReader:
         version = _PREAMBLE.unpack_from(view)[1]
         if version != _HANDSHAKE_VERSION:
             text = f"the peer uses handshake version {version}, but this node uses {_HANDSHAKE_VERSION}"
-            if version < _HANDSHAKE_VERSION:
-                text += ": a development build from before raftkv 0.1.0 cannot join this cluster"
             raise ProtocolError(text)
         self.has_preamble = True
         return len(PREAMBLE)

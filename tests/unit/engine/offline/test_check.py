@@ -15,6 +15,7 @@ from raftkv.engine.offline.check import Report, check_fully, check_quickly, lock
 from raftkv.engine.offline.findings import FINDINGS_MAX
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
+from raftkv.engine.storage.files import encode_fields
 from raftkv.engine.storage.log.rows import (
     BOUNDARY_KEY,
     HARD_STATE_KEY,
@@ -224,6 +225,28 @@ def test_state_that_no_pointer_names_is_found(copy: Path) -> None:
     """An older state would be mistaken for the latest."""
     shutil.copytree(copy / "state", copy / "state-1")
     assert [part for part, _ in found_in(copy)] == ["STATE"]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"raftkv 3\n",
+        b"raftkv 4, level 5, needs raftkv 0.5.0\n",
+        b"raftkv 10, level 1, needs raftkv 0.1.0\n",
+        *[encode_fields({"format": number, "level": 1, "needs": "0.1.0"}) for number in (11, 13, 99)],
+    ],
+    ids=["3", "4", "10", "11", "13", "99"],
+)
+def test_another_format_is_refused_unchanged_and_is_not_corrupt(copy: Path, content: bytes) -> None:
+    """A node would replace a corrupt directory automatically."""
+    (copy / "FORMAT").write_bytes(content)
+    before = fingerprint(copy)
+    with pytest.raises(DataDirRefused, match="does not support format"), locked_for_reading(copy):
+        pass
+    with pytest.raises(DataDirRefused, match="does not support format") as refused:
+        DataDir.open(copy, None)
+    assert not refused.value.is_data_loss
+    assert fingerprint(copy) == before
 
 
 def test_unfinished_restore_is_found(copy: Path) -> None:

@@ -107,7 +107,7 @@ def test_a_directory_of_a_newer_cluster_version_is_rejected_with_the_release_tha
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 13, "level": 99, "needs": "9.9.9"}))
+    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 14, "level": 99, "needs": "9.9.9"}))
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
@@ -124,13 +124,11 @@ def test_a_corrupt_format_file_is_distinguished_from_a_newer_format(tmp_path: Pa
         return refused.value.is_data_loss
 
     assert is_data_loss()
-    newer = files.encode_fields({"format": 14, "level": 1, "needs": "9.9.9"})
+    newer = files.encode_fields({"format": 98, "level": 1, "needs": "9.9.9"})
     (tmp_path / "FORMAT").write_bytes(newer)
-    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support format 14; use raftkv 9.9.9"
-    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 12, "level": 1, "needs": "0.1.0"}))
-    assert "written by a development build" in refusal_of(tmp_path)
+    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support format 98; use raftkv 9.9.9"
     assert not is_data_loss()
-    for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"14", b"15")):
+    for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"98", b"97")):
         (tmp_path / "FORMAT").write_bytes(content)
         assert is_data_loss()
     (tmp_path / "IDENTITY").unlink()

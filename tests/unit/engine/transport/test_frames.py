@@ -159,8 +159,7 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
 
 
 def test_a_node_with_another_handshake_version_is_named() -> None:
-    """The cluster versions of a development build have other meanings, so it must never become a member."""
-    with pytest.raises(ProtocolError, match="handshake version 4, but this node uses 6: a development build"):
+    with pytest.raises(ProtocolError, match="handshake version 4, but this node uses 6"):
         read(new_reader(), b"raftkv\x00\x04")
 
 
