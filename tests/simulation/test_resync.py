@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.storage.errors import DROPPED_TEXT
+from raftkv.engine.storage.errors import STATE_DROPPED
 from raftkv.engine.storage.state import incoming
 from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
@@ -269,7 +269,7 @@ async def test_a_dropped_state_is_deleted_and_its_log_does_not_grow(simulation: 
     """New entries would use up the space for the snapshot, and could get the replica elected."""
     cluster, (leader, victim, _) = await filled(simulation)
     last_index = cluster[victim]._engine.group.core.last_index
-    cluster[victim]._engine.disks.kv_store.recorder.mark(DROPPED_TEXT)
+    cluster[victim]._engine.disks.kv_store.recorder.mark(STATE_DROPPED)
     await cluster.restart(victim)
     engine = cluster[victim]._engine
     received: list[incoming.IncomingSnapshot] = []

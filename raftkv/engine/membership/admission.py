@@ -94,20 +94,20 @@ class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
     members: list[tuple[int, str, int]]
 
 
-class Redirect(msgspec.Struct, array_like=True, tag="elsewhere"):
+class Redirect(msgspec.Struct, array_like=True, tag="redirect"):
     """Response to `Join` from a follower: retry at the leader, which has this peer address."""
 
     host: str
     peer_port: int
 
 
-class RetryLater(msgspec.Struct, array_like=True, tag="later"):
+class RetryLater(msgspec.Struct, array_like=True, tag="retry_later"):
     """Response to `Join`: the request is in progress or cannot be handled yet, and should be retried."""
 
     reason: str
 
 
-class Rejected(msgspec.Struct, array_like=True, tag="never"):
+class Rejected(msgspec.Struct, array_like=True, tag="rejected"):
     """Response to `Join`: the node is not allowed to join, for the given reason."""
 
     reason: str
@@ -142,14 +142,14 @@ class Invite(msgspec.Struct, array_like=True):
     peer_port: int
 
 
-class InviteAccepted(msgspec.Struct, array_like=True, tag="coming"):
+class InviteAccepted(msgspec.Struct, array_like=True, tag="invite_accepted"):
     """Response to `Invite`: the node will start sending join requests."""
 
     #: Identifies the node's data directory.
     nonce: bytes
 
 
-class AlreadyMember(msgspec.Struct, array_like=True, tag="belongs"):
+class AlreadyMember(msgspec.Struct, array_like=True, tag="already_member"):
     """Response to `Invite`: the node is already a member of a cluster."""
 
     cluster_id: bytes

@@ -31,7 +31,7 @@ from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import (
-    DROPPED_TEXT,
+    STATE_DROPPED,
     NoSpaceForSnapshot,
     RestartNeeded,
     SnapshotErrorCode,
@@ -378,13 +378,13 @@ class SnapshotManager:
         if not (group.machine.may_drop_state and is_outdated and is_idle and would_fit):
             return
         self._disks.data_dir.draw_on_reserve(SLACK_BYTES)
-        kv_store.recorder.mark(DROPPED_TEXT)
+        kv_store.recorder.mark(STATE_DROPPED)
         log.warning(
             "dropped %d MB of stale data to free space for a snapshot",
             kv_store.table_bytes() >> 20,
             extra={"event": "state_dropped"},
         )
-        raise RestartNeeded(DROPPED_TEXT)
+        raise RestartNeeded("the node dropped its stale data to free up space for a snapshot")
 
     def _on_complete(self, received: IncomingSnapshot) -> None:
         manifest = received.manifest

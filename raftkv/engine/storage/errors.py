@@ -15,8 +15,9 @@ from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
-#: The marker text of a state that the node dropped on purpose; see `SnapshotManager._free_up_space`.
-DROPPED_TEXT: Final = "the node dropped its stale data to free up space for a snapshot"
+#: The code that replaces the reason for corruption if the node dropped its state on purpose; see
+#: `SnapshotManager._free_up_space`. It is stored in the marker file and sent to peers, so it must not change.
+STATE_DROPPED: Final = "state_dropped"
 
 
 class StorageFailure(RowStoreFailure):
@@ -169,4 +170,4 @@ def is_corruption(corruption: str | None) -> bool:
 
     False if there is no reason, or if the node dropped the state on purpose to free disk space.
     """
-    return bool(corruption) and corruption != DROPPED_TEXT
+    return bool(corruption) and corruption != STATE_DROPPED

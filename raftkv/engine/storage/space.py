@@ -38,7 +38,7 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DROPPED_TEXT, StateCorrupted, disk_failures
+from raftkv.engine.storage.errors import STATE_DROPPED, StateCorrupted, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.engine.storage.state.corruption import read_corruption
@@ -96,7 +96,7 @@ def node_disk_usage(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore
     usage.unflushed_bytes = kv_store.unflushed_bytes()
     usage.compaction_bytes = max(0, kv_store.compaction_bytes() + usage.unflushed_bytes - returning_bytes)
     usage.log_bytes = log_store.size_bytes()
-    usage.is_dropped = kv_store.corruption == DROPPED_TEXT
+    usage.is_dropped = kv_store.corruption == STATE_DROPPED
     return usage
 
 
@@ -110,7 +110,7 @@ def clear_leftovers(data_dir: DataDir) -> None:
     # takes a few KB, so the diagnostic logs go first. RESERVE is no substitute, because there may be no space
     # to recreate it before the next crash.
     state_path = data_dir.state_path
-    if read_corruption(state_path) == DROPPED_TEXT:
+    if read_corruption(state_path) == STATE_DROPPED:
         data_dir.remove_corrupt_tables()
     if disk_usage_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
         return

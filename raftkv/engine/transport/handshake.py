@@ -50,7 +50,7 @@ from raftkv.engine.transport.resolver import HostMove
 from raftkv.raft.types import ProtocolError
 
 #: The lowest and highest version of the peer protocol that this release supports.
-VERSIONS: Final = (7, 7)
+VERSIONS: Final = (8, 8)
 CLUSTER_ID_BYTES: Final = 16
 RUN_ID_BYTES: Final = 8
 _RANDOM_BYTES: Final = 32

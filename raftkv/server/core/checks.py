@@ -164,11 +164,7 @@ def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> b
 
 
 def not_served(slot: int) -> Error:
-    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED.
-
-    The slot is part of the message, because only the text of an error survives when the leader serializes its
-    reply to a forwarded write.
-    """
+    """Return the reply to a request for another shard's slot. The client's node turns it into MOVED."""
     return Error(f"{_NOT_SERVED}{slot}")
 
 

@@ -12,7 +12,7 @@ _TESTS = "simulation/test_resync.py"
 MUTANTS = (
     Mutant(
         "dropped_state_takes_entries",
-        edited(Engine._maybe_admit, "self.disks.kv_store.corruption != DROPPED_TEXT and ", ""),
+        edited(Engine._maybe_admit, "self.disks.kv_store.corruption != STATE_DROPPED and ", ""),
         killed_by=f"{_TESTS}::test_a_dropped_state_is_deleted_and_its_log_does_not_grow",
         failure="the log has grown",
     ),

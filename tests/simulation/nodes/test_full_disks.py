@@ -10,7 +10,6 @@ from typing import Final
 
 import pytest
 
-from raftkv.engine.storage.errors import DROPPED_TEXT
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
@@ -62,7 +61,7 @@ async def check_recovery(world: World, group: list[Machine], keys_count: int) ->
     await world.check_equal(group)
     for machine in group:
         assert await machine.call("DBSIZE") == keys_count + 1
-        assert [failure for failure in machine.failures if DROPPED_TEXT not in str(failure)] == []
+        assert [failure for failure in machine.failures if "dropped its stale data" not in str(failure)] == []
     assert world.logged("state_corrupt") == []
 
 

@@ -27,6 +27,7 @@ from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile
 from raftkv.raft import codec
 from raftkv.raft.membership import Membership, Staged, decode_membership, encode_membership
 from raftkv.raft.types import Entry, EntryId, EntryKind, HardState, Message
+from raftkv.server.core.checks import not_served
 from raftkv.server.core.executor import answers
 from raftkv.server.core.resp.replies import OK, Error
 from tests.smoke.formats.values import plain
@@ -44,7 +45,7 @@ _CONSTANTS = {
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
     "engine.storage.state.store": "APPLIED_KEY",
-    "engine.storage.errors": "DROPPED_TEXT SnapshotErrorCode",
+    "engine.storage.errors": "STATE_DROPPED SnapshotErrorCode",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",
     "engine.transport.frames": "HELLO WELCOME REFUSAL REQUEST MESSAGE CHALLENGE RESPONSE",
     "engine.transport.handshake": """
@@ -93,7 +94,7 @@ def formats() -> dict[str, Format]:
         "replies": Format(
             lambda replies: msgpack.encode(answers.pack_replies(replies, 2)),
             lambda data: answers.unpack_replies(msgpack.decode(data)),
-            [[*answers._KNOWN, OK, b"text", None, 1, [2], Error("ERR text")]],
+            [[*answers._KNOWN, OK, b"text", None, 1, [2], Error("ERR text"), not_served(300)]],
         ),
     }
     for kind in get_args(Message):

@@ -16,7 +16,7 @@ from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import (
-    DROPPED_TEXT,
+    STATE_DROPPED,
     RestartNeeded,
     SnapshotErrorCode,
     SnapshotRefused,
@@ -275,7 +275,7 @@ def test_follower_drops_its_data_only_if_it_is_missing_a_committed_entry(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(RestartNeeded) if is_dropped else nullcontext():
         exchange_all(leader, follower)
-    assert read_corruption(follower.data_dir.state_path) == (DROPPED_TEXT if is_dropped else "")
+    assert read_corruption(follower.data_dir.state_path) == (STATE_DROPPED if is_dropped else "")
     assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
 
 

@@ -102,15 +102,15 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
     assert decode_struct(Challenge, encode_struct([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
 
-@pytest.mark.parametrize("theirs", [(7, 7), (1, 7), (7, 9)])
+@pytest.mark.parametrize("theirs", [(8, 8), (1, 8), (8, 9)])
 def test_the_highest_common_version_is_negotiated(theirs: tuple[int, int]) -> None:
-    assert common_version(theirs) == 7
+    assert common_version(theirs) == 8
 
 
-@pytest.mark.parametrize("theirs", [(8, 9), (1, 3)])
+@pytest.mark.parametrize("theirs", [(9, 10), (1, 7)])
 def test_nodes_without_a_common_version_say_so(theirs: tuple[int, int]) -> None:
     with pytest.raises(
-        ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node supports 7 to 7"
+        ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node supports 8 to 8"
     ):
         common_version(theirs)
 
