@@ -36,7 +36,7 @@ _Weights = Annotated[
 app = typer.Typer(
     cls=Group,
     no_args_is_help=True,
-    help="Create, list, remove and repair shards, and migrate slots.\n\nExamples:\n raftkv shard list",
+    help="Create, list, remove and repair shards, and migrate slots (beta).\n\nExamples:\n raftkv shard list",
 )
 
 

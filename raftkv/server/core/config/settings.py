@@ -339,7 +339,7 @@ class ServerConfig(EngineConfig):
     command_modules: str = _setting(
         "",
         Text(may_be_empty=True),
-        "Comma-separated list of Python files or modules that define custom commands.",
+        "Comma-separated list of Python files or modules that define custom commands (experimental).",
     )
 
     # -- monitoring --
