@@ -15,7 +15,7 @@ import pytest
 from raftkv.engine.membership import rejoin
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory
-from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, NoSpaceForSnapshot
+from raftkv.engine.storage.errors import LogCorrupted, NoSpaceForSnapshot
 from raftkv.engine.storage.files import encode_fields
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
@@ -137,12 +137,16 @@ async def test_a_replica_with_an_older_format_does_not_replace_itself(simulation
     cluster, (_, victim, _) = await started(simulation)
     await cluster.crash(victim)
     path = path_of(cluster, victim)
+    current = (path / "FORMAT").read_bytes()
     for content in (b"raftkv 3\n", encode_fields({"format": 13, "level": 1, "needs": "0.1.0"})):
         (path / "FORMAT").write_bytes(content)
         before = fingerprint(path)
-        with pytest.raises(DataDirRefused, match="does not support format"):
+        with pytest.raises(Stopped, match="does not support format"):
             await cluster.restart(victim)
         assert fingerprint(path) == before
+    (path / "FORMAT").write_bytes(current)
+    await cluster.restart(victim)
+    assert await count_at(cluster[victim]) == 1
 
 
 @pytest.mark.slow

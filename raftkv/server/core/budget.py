@@ -181,8 +181,7 @@ class MemoryBudget:
     def bytes_max(self) -> int:
         """The memory limit for all clients' requests and replies, in bytes.
 
-        It is `in_flight_bytes_max`, or `maxmemory_clients` if that is set and
-        lower.
+        It is `in_flight_bytes_max`, or `maxmemory_clients` if that is set and lower.
         """
         return min(self._settings.config.maxmemory_clients or sys.maxsize, self._total_bytes)
 

@@ -68,7 +68,7 @@ def test_the_handshake_encoding_is_stable() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x06"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
-    hello, request = b"\x01\xc0\x92\x07\x07", b"\x01\xc4\x01?\xc4\x0822222222\x92\x07\x07"
+    hello, request = b"\x01\xc0\x92\x08\x08", b"\x01\xc4\x01?\xc4\x0822222222\x92\x08\x08"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
     assert decode_struct(PeerRequest, b"\x94" + request) == PeerRequest(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
@@ -80,7 +80,7 @@ def test_the_handshake_encoding_is_stable() -> None:
     assert encode_struct(PeerRequest(1, b"?", b"22222222")) == b"\x96" + request + b"\xc2\xc0"
     assert encode_struct(PeerRefusal("no", RefusalCode.ITSELF)) == b"\x92\xa2no\x03"
     challenge = new_challenge()
-    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x07\x07")
+    assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x08\x08")
     signed = msgspec.msgpack.decode(
         Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[9:]
     )

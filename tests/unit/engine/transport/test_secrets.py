@@ -140,7 +140,7 @@ def test_a_replayed_hello_is_rejected(with_net: WithNet) -> None:
     with_net(body)
 
 
-@pytest.mark.parametrize(("versions", "is_understood"), [((7, 9), True), ((2, 7), True), ((8, 9), False)])
+@pytest.mark.parametrize(("versions", "is_understood"), [((8, 9), True), ((2, 8), True), ((9, 10), False)])
 def test_a_later_release_is_understood_if_it_speaks_a_known_version(
     with_net: WithNet, versions: tuple[int, int], is_understood: bool
 ) -> None:
@@ -171,7 +171,7 @@ def test_a_later_release_is_understood_if_it_speaks_a_known_version(
                 (peer.cluster_version, peer.release) for peer in node.transport.peer_endpoints().values()
             ] == [(7, "9.0.0")]
         else:
-            await eventually(lambda: "supports versions 8 to 9" in node.transport.status(2).last_error)
+            await eventually(lambda: "supports versions 9 to 10" in node.transport.status(2).last_error)
         await node.transport.close()
         server.close()
 
