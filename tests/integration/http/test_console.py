@@ -138,6 +138,24 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         visit.check()
 
 
+def test_text_that_is_truncated_inside_a_character_is_still_text(page: Page, tmp_path: Path) -> None:
+    values = {
+        "text": (("a" + "😀" * 2000).encode(), "a" + "😀" * 1023),
+        "binary": (b"\xff" * 5000, "\\xff" * 4096),
+        "complete": (b"a" * 4095 + b"\xc3", "a" * 4095 + "\\xc3"),
+    }
+    with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
+        node = started(cluster)
+        for key, (value, _) in values.items():
+            assert node.ask("SET", key, value) == b"OK"
+        visit = Visit(page, node)
+        for key, (_, shown) in values.items():
+            page.get_by_role("button", name=key, exact=True).click()
+            expect(page.locator("#value h3")).to_have_text(key)
+            assert page.locator("#value td").text_content() == shown
+        visit.check()
+
+
 def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_path: Path) -> None:
     (sentinel_port,) = free_ports(1)
     settings = {"slowlog_log_slower_than": 0, "sentinel_port": sentinel_port, "sentinel_name": "shop"}

@@ -7,7 +7,7 @@ const pairs = (items) => items.flatMap((item, place) => (place % 2 ? [] : [[item
 
 /** For each type: the size command, the name of an element, and a function that reads the first rows. */
 const TYPES = {
-  string: ["STRLEN", "", async (run, key) => [[await run("GETRANGE", key, 0, CHARS_MAX - 1)]]],
+  string: ["STRLEN", "", async (run, key) => [[await readString(run, key)]]],
   hash: ["HLEN", "field", async (run, key) => pairs((await run("HSCAN", key, 0, "COUNT", ITEMS_MAX))[1])],
   set: ["SCARD", "member", async (run, key) => (await run("SSCAN", key, 0, "COUNT", ITEMS_MAX))[1].map((each) => [each])],
   list: ["LLEN", "item", async (run, key) => (await run("LRANGE", key, 0, ITEMS_MAX - 1)).map((each, at) => [`${at}`, each])],
@@ -19,6 +19,19 @@ const TYPES = {
   "ReJSON-RL": ["JSON.DEBUG MEMORY", "", async (run, key) =>
     [[await run("JSON.DEBUG", "MEMORY", key) > JSON_BYTES_MAX ? "(too large to load)" : await run("JSON.GET", key)]]],
 };
+
+/** Read the start of a string. Truncating text can split its last character, which makes the API return it as binary. */
+async function readString(run, key) {
+  const value = await run("GETRANGE", key, 0, CHARS_MAX - 1);
+  if (typeof value === "string" || await run("STRLEN", key) <= CHARS_MAX) return value;
+  const bytes = Uint8Array.from(atob(value.base64), (each) => each.charCodeAt(0));
+  try {
+    // In streaming mode, the decoder omits an incomplete last character.
+    return new TextDecoder("utf-8", { fatal: true }).decode(bytes, { stream: true });
+  } catch {
+    return value;
+  }
+}
 
 /** Format an API string for display. Control characters and non-UTF-8 bytes are escaped as \xNN. */
 function asText(value) {
