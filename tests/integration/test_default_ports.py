@@ -59,15 +59,16 @@ print(sentinel.master_for("mymaster").incr("visits"))'
     assert output_of(_START + script, tmp_path) == ["1", "2", "3"]
 
 
-def test_bare_serve_answers_bare_redis_cli(tmp_path: Path) -> None:
+def test_bare_serve_answers_bare_redis_cli_where_up_has_run(tmp_path: Path) -> None:
     script = """
+    kill $!; wait $!
     raftkv serve > up.log 2>&1 &
     until redis-cli PING > /dev/null 2>&1; do kill -0 $!; sleep 0.1; done
     redis-cli MSET a 1 b 2
     redis-cli SELECT 1
     raftkv status > /dev/null
     """
-    assert output_of(script, tmp_path) == ["OK", "OK"]
+    assert output_of(_START + script, tmp_path) == ["OK", "OK"]
 
 
 @pytest.mark.needs_tool("redis-server")
@@ -79,10 +80,13 @@ def test_printed_commands_do_not_lead_to_a_redis_on_the_default_port(tmp_path: P
     script = """
     grep 'import redis' up.log | sh
     $(grep redis-cli up.log) GET greeting
+    redis-cli -p 6480 GET greeting
+    python -c 'import redis; sentinel = redis.Sentinel([("localhost", 26379)])
+print(sentinel.master_for("mymaster").get("greeting"))'
     redis-cli DBSIZE
+    grep WARNING up.log
     """
-    assert output_of(redis + _START + script, tmp_path) == ["b'hello'", "hello", "0"]
-    assert [line.partition(" ")[2] for line in (tmp_path / "up.log").read_text().splitlines()[:2]] == [
-        "no standalone ports: port 6379 is in use; choose another with --standalone-port",
-        "no Sentinel ports: they need standalone ports",
+    assert output_of(redis + _START + script, tmp_path) == [
+        *("b'hello'", "hello", "hello", "b'hello'", "0"),
+        "  WARNING: Port 6379 is in use. For standalone clients, use 6479 instead of 6379.",
     ]

@@ -47,6 +47,7 @@ SERVER_PAGES = [page for page in PAGES if page.parent.name != "library"]
 
 #: Commands that create the files which a page expects its reader to have.
 PREPARATIONS = {
+    "README.md": 'mkdir -p .venv/bin && ln -s "$(command -v raftkv)" .venv/bin',
     "docs/operate/troubleshooting.md": "raftkv backup copy && raftkv restore copy --data-dir DIR",
 }
 
@@ -65,14 +66,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Pat
     """The process id and the data directory of the cluster."""
     directory = tmp_path_factory.mktemp("examples")
     with running_cluster(directory) as pid:
-        yield pid, directory / "raftkv-data"
+        yield pid, directory / "raftkv-cluster"
 
 
 @pytest.fixture
 def shell(cluster: tuple[int, Path], tmp_path: Path) -> Iterator[Shell]:
-    """A shell in a new directory that has only `raftkv-data`. The cluster has no keys."""
+    """A shell in a new directory that has only `raftkv-cluster`. The cluster has no keys."""
     pid, data = cluster
-    (tmp_path / "raftkv-data").symlink_to(data)
+    (tmp_path / "raftkv-cluster").symlink_to(data)
     with contextlib.ExitStack() as stack:
         shell = Shell(pid, tmp_path, stack)
         shell.wait_for_cluster()
@@ -90,7 +91,7 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
     assert page in SERVER_PAGES or examples_of(page, "console", "sh", "toml") == []
 
 
-@pytest.mark.needs_tool("redis-cli")
+@pytest.mark.needs_tool("redis-cli", "redis-benchmark")
 @pytest.mark.needs_tool("curl")
 @pytest.mark.parametrize(
     "page",

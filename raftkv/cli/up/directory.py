@@ -2,7 +2,7 @@
 
 It contains:
 
-    cluster.json   the nodes, shards and ports; fixed after the first start, except that shards can be added
+    cluster.json   the nodes, shards and cluster ports, and the optional ports that the user chose
     slots.spread   with --shards: created once the slots have been distributed
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
@@ -63,8 +63,9 @@ class ClusterShape:
     #: Nodes per shard; at least 1.
     nodes: int
     #: Node 1's cluster port. The other nodes use consecutive ports. Peer ports are 10000 higher.
+    #: 0 if it has not been chosen yet.
     port: int
-    #: Node 1's optional ports, keyed like `OPTIONAL_PORTS`. A port that is missing or 0 is disabled.
+    #: Node 1's optional ports that the user chose, keyed like `OPTIONAL_PORTS`. 0 disables a port.
     optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
     #: The highest shard number, or 0 if unsharded. Shard 1 has the first nodes, and so on.
     shards: int = 0
@@ -72,6 +73,8 @@ class ClusterShape:
     removed: frozenset[int] = frozenset()
     #: True if the cluster was created without shards. Only `raftkv shard init` turns it into shard 1.
     began_unsharded: bool = False
+    #: Node 1's other optional ports, which are assigned at every start. A port in neither map is disabled.
+    assigned_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def groups(self) -> dict[int, tuple[Member, ...]]:
         """Return the members of each Raft group by shard number. An unsharded cluster has the key 1."""
@@ -97,7 +100,7 @@ class ClusterShape:
 
     def port_of(self, key: str, node_id: int) -> int:
         """Return a node's value for the port setting `key`, such as "http_port", or 0 if it is disabled."""
-        first = self.optional_ports.get(key, 0)
+        first = self.optional_ports.get(key, self.assigned_ports.get(key, 0))
         return first + node_id - 1 if first and node_id <= self.last_node_with(key) else 0
 
     def ports(self) -> list[NeededPort]:
@@ -119,9 +122,9 @@ class ClusterShape:
 
 
 def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
-    """Return the requested topology `wanted`, updated with changes from earlier runs, such as removed shards.
+    """Return the requested topology `wanted`, completed with the ports and removed shards of earlier runs.
 
-    The changes are read from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
+    These are read from cluster.json in `path`, if it exists. Raises ConfigError if the file is corrupt.
     """
     try:
         saved = _read_cluster_file(path / _CLUSTER_FILE)
@@ -130,6 +133,8 @@ def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
     has_all_shards = max(wanted.groups()) >= max(saved.groups())  # the last ones may have been removed
     return replace(
         wanted,
+        port=wanted.port or saved.port,
+        optional_ports={**saved.optional_ports, **wanted.optional_ports},
         shards=max(wanted.shards, saved.shards) if has_all_shards else wanted.shards,
         removed=saved.removed,
         began_unsharded=saved.began_unsharded or not saved.shards,
@@ -182,6 +187,7 @@ class ClusterDir:
         unfinished = self.path / _UNFINISHED_FILE
         shape = self.shape
         stored: dict[str, object] = {"format": _FORMAT, "nodes": shape.nodes, "port": shape.port}
+        stored.update(shape.optional_ports)
         if shape.shards:
             stored |= {
                 "shards": shape.shards,
@@ -314,6 +320,7 @@ def _read_cluster_file(path: Path) -> ClusterShape:
         return ClusterShape(
             nodes=int(stored["nodes"]),
             port=int(stored["port"]),
+            optional_ports={key: int(stored[key]) for key in OPTIONAL_PORTS if key in stored},
             shards=int(stored.get("shards", 0)),
             removed=frozenset(map(int, stored.get("removed", ()))),
             began_unsharded=bool(stored.get("began_unsharded")),

@@ -1,7 +1,8 @@
 """Chooses the default ports of `raftkv up`, and checks that the nodes can listen on their ports.
 
-An explicitly requested port must be available. Default ports are skipped if they are in use, because Redis
-often runs on the same machine.
+Default ports that are in use are replaced with free ones, because Redis often runs on the same machine.
+Ports that the user chose must be available. So must the cluster and peer ports of an existing cluster,
+because they are stored in its Raft membership.
 """
 
 from __future__ import annotations
@@ -11,54 +12,70 @@ import socket
 from collections.abc import Collection
 from dataclasses import replace
 
-from raftkv.cli.options import STANDALONE_PORT
-from raftkv.cli.up.directory import HOST, ClusterShape, option_of
+from raftkv.cli.options import DEFAULT_PORT, STANDALONE_PORT
+from raftkv.cli.up.directory import HOST, OPTIONAL_PORTS, ClusterShape, option_of
 from raftkv.engine.config.addresses import PORT_MAX
 from raftkv.engine.config.settings import ConfigError
 
 #: The default port of Sentinel clients.
 SENTINEL_PORT = 26379
 _HTTP_PORT_OFFSET = 1000
+#: Added to a default port, in this order. Steps of 100 keep the ports recognizable: 6379 becomes 6479.
+_SHIFTS = range(0, 5000, 100)
 
 
 def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
-    """Assign default standalone, Sentinel and HTTP ports where `shape` leaves them unset.
+    """Assign free cluster, standalone, Sentinel and HTTP ports where `shape` leaves them unset.
 
-    Each of these three listeners stays disabled on all nodes if any of its default ports is in use or in
-    `reserved`. Return the new topology, and a warning for each such listener. Raises ConfigError if there are
-    Sentinel ports but no standalone ports.
+    A listener moves to other ports on all nodes if any of its default ports is in use or in `reserved`.
+    Return the new topology, and a warning for each listener that moved. Raises ConfigError if the requested
+    ports are invalid, or if no free ports are found.
     """
-    defaults = (
-        ("standalone_port", STANDALONE_PORT, "no standalone ports"),
-        ("sentinel_port", SENTINEL_PORT, "no Sentinel ports"),
-        ("http_port", shape.port + _HTTP_PORT_OFFSET, "no console"),
-    )
-    notices: list[str] = []
+    warnings: list[str] = []
+
+    def assign(shape: ClusterShape, key: str, default: int) -> ClusterShape:
+        option = option_of(key)
+        taken = {*reserved, *(port.number for port in shape.ports() if port.option != option)}
+        conflicts: list[int] = []
+        for shift in _SHIFTS:
+            first = default + shift
+            if key == "port":
+                candidate = replace(shape, port=first)
+            else:
+                candidate = replace(shape, assigned_ports={**shape.assigned_ports, key: first})
+            numbers = [port.number for port in candidate.ports() if port.option == option]
+            busy = [
+                each for each in numbers if each in taken or _bind_failure(each) or _is_used_on_ipv6(each)
+            ]
+            if not busy:
+                if conflicts:
+                    use = OPTIONAL_PORTS.get(key, "cluster clients")
+                    warnings.append(
+                        f"Port {conflicts[0]} is in use. For {use}, use {first} instead of {default}."
+                    )
+                return candidate
+            conflicts += busy
+        raise ConfigError(f"found no free ports at or above {default}. Choose them with {option}")
+
+    if not shape.port:
+        shape = assign(shape, "port", DEFAULT_PORT)
+    _refuse_impossible(shape)
     # New users would try the standalone ports first, but with shards those do not serve database 0.
-    if shape.shards and not shape.began_unsharded:
-        shape = replace(shape, optional_ports={"standalone_port": 0, **shape.optional_ports})
-    for key, first, loss in defaults:
-        if key in shape.optional_ports:
-            continue
-        if key == "sentinel_port" and not shape.optional_ports.get("standalone_port"):
-            if "standalone_port" not in shape.optional_ports:
-                notices.append(f"{loss}: they need standalone ports")
-            continue
-        own = {*reserved, *(port.number for port in shape.ports())}
-        for number in range(first, first + shape.last_node_with(key)):
-            if number in own or _bind_failure(number) or _is_used_on_ipv6(number):
-                notices.append(f"{loss}: port {number} is in use; choose another with {option_of(key)}")
-                break
-        else:
-            shape = replace(shape, optional_ports={**shape.optional_ports, key: first})
-    if shape.optional_ports.get("sentinel_port") and not shape.optional_ports.get("standalone_port"):
+    began_sharded = shape.shards and not shape.began_unsharded
+    if "standalone_port" not in shape.optional_ports and not began_sharded:
+        shape = assign(shape, "standalone_port", STANDALONE_PORT)
+    if "sentinel_port" not in shape.optional_ports and shape.port_of("standalone_port", 1):
+        shape = assign(shape, "sentinel_port", SENTINEL_PORT)
+    if "http_port" not in shape.optional_ports:
+        shape = assign(shape, "http_port", shape.port + _HTTP_PORT_OFFSET)
+    if shape.port_of("sentinel_port", 1) and not shape.port_of("standalone_port", 1):
         raise ConfigError(
             "needs standalone ports: choose free ones with --standalone-port", source="--sentinel-port"
         )
-    return shape, notices
+    return shape, warnings
 
 
-def refuse_impossible(shape: ClusterShape) -> None:
+def _refuse_impossible(shape: ClusterShape) -> None:
     """Raise ConfigError for ports that are too high or used twice."""
     seen: set[int] = set()
     for port in shape.ports():

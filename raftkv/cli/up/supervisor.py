@@ -27,7 +27,7 @@ from raftkv.admin.status import collect_reports
 from raftkv.cli.options import DEFAULT_PORT, STANDALONE_PORT
 from raftkv.cli.status import changes, table_of
 from raftkv.cli.up.directory import HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
-from raftkv.cli.up.ports import refuse_busy_ports, refuse_impossible, with_default_ports
+from raftkv.cli.up.ports import refuse_busy_ports, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.system import DURABILITY_WARNING
 from raftkv.engine.transport.certificates import read_password
@@ -60,9 +60,9 @@ class Screen:
         """Print a line with a timestamp."""
         self.show(f"{time.strftime('%H:%M:%S')} {line}")
 
-    def show(self, text: str) -> None:
+    def show(self, text: str, style: str | None = None) -> None:
         """Write text without markup or wrapping."""
-        self._console.print(text, markup=False, highlight=False, soft_wrap=True)
+        self._console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
 
     def draw(self, groups: list[GroupStatus], notes: dict[int, str]) -> None:
         """Redraw the status table of each Raft group on a terminal. `notes` has a remark per node id."""
@@ -73,13 +73,23 @@ class Screen:
 class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
-    def __init__(self, directory: ClusterDir, config: ServerConfig, *, restart: bool, screen: Screen) -> None:
+    def __init__(
+        self,
+        directory: ClusterDir,
+        config: ServerConfig,
+        warnings: list[str],
+        *,
+        restart: bool,
+        screen: Screen,
+    ) -> None:
         """Prepare to run the nodes, restarting any that exit if `restart` is set.
 
-        `config` is any node's configuration. Raises ConfigError if its password file is unreadable.
+        `config` is any node's configuration. `warnings` are printed with the connection instructions.
+        Raises ConfigError if the password file is unreadable.
         """
         self._directory = directory
         self._config = config
+        self._warnings = warnings
         path = config.requirepass_file
         password = config.requirepass or Reloadable(lambda: read_password(path), path)
         self._login = Login(password=password, client_name=SUPERVISOR_NAME)
@@ -153,6 +163,8 @@ class Supervisor:
             is_serving = all(each.serves_reads for each in now.values()) and usable and usable[0].reachable
             if is_serving and not has_advised and await self._maybe_prepare_shards(usable[0].id, now):
                 has_advised = True
+                for warning in self._warnings:
+                    self._screen.show(f"\n  WARNING: {warning}", style="bold yellow")
                 self._screen.show(advice(shape, self._config, usable[0].id))
             self._screen.draw(list(now.values()), notes)
             before = now
@@ -286,9 +298,10 @@ def run_up(
     nodes that exit are restarted. Invalid options raise ConfigError before any node starts.
     """
     shape = continued_shape(path, shape)
-    refuse_impossible(shape)
     tls_texts = (settings.get(key, environ.get(f"RAFTKV_{key.upper()}", "")) for key in TLS_PORTS)
-    shape, notices = with_default_ports(shape, reserved=[int(text) for text in tls_texts if text.isdecimal()])
+    shape, warnings = with_default_ports(
+        shape, reserved=[int(text) for text in tls_texts if text.isdecimal()]
+    )
     directory = ClusterDir(path, shape)
     try:
         config_texts = directory.config_texts(environ, settings)
@@ -297,9 +310,7 @@ def run_up(
         directory.write_configs(config_texts)
         config = config_from(read_toml(config_texts[1].encode(), name=str(directory.config_path(1))), {}, {})
         screen = Screen(Console())
-        for notice in notices:
-            screen.say(notice)
-        return asyncio.run(Supervisor(directory, config, restart=restart, screen=screen).run())
+        return asyncio.run(Supervisor(directory, config, warnings, restart=restart, screen=screen).run())
     finally:
         directory.close()
 
@@ -351,12 +362,11 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     lines += ["", cli, f"{command} status" + f" --port {port}" * (port != DEFAULT_PORT)]
     if shape.shards:
         lines.append(f"{command} shard list" + f" --port {port}" * (port != DEFAULT_PORT))
-    if importlib.util.find_spec("redis") is None:
-        lines.append(f"{python} -m pip install --quiet redis")
-    lines.append(
-        f"{python} -c '{imports}; r = redis.{client_class}({', '.join(arguments)}); "
-        'r.set("greeting", "hello"); print(r.get("greeting"))\''
-    )
+    if importlib.util.find_spec("redis"):
+        lines.append(
+            f"{python} -c '{imports}; r = redis.{client_class}({', '.join(arguments)}); "
+            'r.set("greeting", "hello"); print(r.get("greeting"))\''
+        )
     if DURABILITY_WARNING:
         lines += ["", f"Warning: {DURABILITY_WARNING}."]
     lines += ["", "Press Ctrl-C to stop. The data is kept for the next start.", ""]

@@ -116,4 +116,4 @@ def test_ports_above_65535_are_rejected(tmp_path: Path) -> None:
     """Peer ports are 10000 higher."""
     assert "port 65536" in refusal(tmp_path, "--port", "55534")
     assert "port 65536" in refusal(tmp_path, "--port", "55536", "--nodes", "1")
-    assert not (tmp_path / "raftkv-data").exists()
+    assert not (tmp_path / "raftkv-cluster").exists()
