@@ -91,6 +91,40 @@ class MembersChanged:
     members: tuple[MemberInfo, ...]
 
 
+class _PendingWrites:
+    """The `WriteSink` through which the engine reports the outcomes of a replica's writes."""
+
+    #: The engine treats all calls on a replica as one client, which preserves their order.
+    client_id = 0
+
+    def __init__(self) -> None:
+        #: By sequence number.
+        self._futures: dict[int, asyncio.Future[bytes]] = {}
+
+    def add(self, seq: int) -> asyncio.Future[bytes]:
+        """Return a future for the reply to the write with sequence number `seq`."""
+        self._futures[seq] = asyncio.get_running_loop().create_future()
+        return self._futures[seq]
+
+    def take_all(self) -> list[asyncio.Future[bytes]]:
+        """Remove and return the futures of all pending writes."""
+        return [self._futures.pop(seq) for seq in list(self._futures)]
+
+    def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
+        """Deliver `replies` to the callers of the pending writes with sequence numbers `first_seq` and up."""
+        for seq, reply in enumerate(replies, first_seq):
+            _resolve(self._futures.pop(seq), reply)
+
+    def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
+        """Fail dropped `commands` with NotDone. `first_seq` is the sequence number of the first one."""
+        self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
+
+    def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
+        """Fail timed-out `commands` with OutcomeUnknown. `first_seq` is the sequence number of the first."""
+        unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
+        self.resolve(first_seq, [error_reply(unknown)] * len(commands))
+
+
 class ClusterMember(ABC):
     """The lifecycle, leadership and membership API shared by `Replica` and `ByteReplica`.
 
@@ -149,9 +183,9 @@ class ClusterMember(ABC):
         #: The reason why calls are rejected. None while the replica is running.
         self._stop_reason: str | None = "the replica has not started; use `async with`"
         self._cause: BaseException | None = None
-        #: Pending `_propose` calls by sequence number, and pending `_until` calls with their conditions.
-        self._writes: dict[int, asyncio.Future[bytes]] = {}
+        self._writes = _PendingWrites()
         self._seqs = itertools.count()
+        #: Pending `_until` calls with their conditions.
         self._waits: dict[asyncio.Future[bool], Callable[[], object]] = {}
         #: One queue per consumer of `events`, and the latest event of each kind.
         self._listeners: dict[int, deque[object]] = {}
@@ -295,9 +329,8 @@ class ClusterMember(ABC):
         if self._is_started:
             self._node.loop.is_running = False
         self._is_started = False
-        for future in self._writes.values():
+        for future in self._writes.take_all():
             _resolve(future, error_reply(OutcomeUnknown(f"the replica is restarting: {corruption}")))
-        self._writes.clear()
         self._ended.set()
 
     @property
@@ -310,11 +343,10 @@ class ClusterMember(ABC):
         self._stop_reason = self._stop_reason or reason
         if self._is_started:
             self._node.loop.is_running = False
-        futures: list[asyncio.Future[Any]] = [*self._writes.values(), *self._waits]
+        futures: list[asyncio.Future[Any]] = [*self._writes.take_all(), *self._waits]
         for future in futures:
             if not future.done():
                 future.set_exception(self._stopped())
-        self._writes.clear()
         self._ended.set()
         self._is_listening.set()
 
@@ -417,32 +449,12 @@ class ClusterMember(ABC):
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"call size of {size_bytes} bytes exceeds command_bytes_max")
         try:
-            self._engine.group.writes.submit(self, seq, 0, [words], size_bytes)
+            self._engine.group.writes.submit(self._writes, seq, 0, [words], size_bytes)
         except NoSpace:
             raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:
             raise NotDone(_DROPPED_TEXT) from None
-        self._writes[seq] = self._loop.create_future()
-        return await self._writes[seq]
-
-    # This field and the next three methods make this a `WriteSink`.
-
-    #: The engine treats all calls on a replica as one client, which preserves their order.
-    client_id = 0
-
-    def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
-        """Deliver `replies` to the callers of the pending writes with sequence numbers `first_seq` and up."""
-        for seq, reply in enumerate(replies, first_seq):
-            _resolve(self._writes.pop(seq), reply)
-
-    def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail dropped `commands` with NotDone. `first_seq` is the sequence number of the first one."""
-        self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
-
-    def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
-        """Fail timed-out `commands` with OutcomeUnknown. `first_seq` is the sequence number of the first."""
-        unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
-        self.resolve(first_seq, [error_reply(unknown)] * len(commands))
+        return await self._writes.add(seq)
 
     async def _catch_up(self) -> None:
         """Wait until the local state includes every write that was acknowledged before this call."""

@@ -372,3 +372,8 @@ def test_the_import_loads_neither_the_redis_server_nor_uvloop() -> None:
     assert not loaded & {"uvloop", "hiredis", "lupa", "grpc", "aiohttp", "typer", "pytest"}
     assert "raftkv.engine" in loaded
     assert "raftkv.server" not in loaded
+
+
+@pytest.mark.parametrize("kind", [Replica, ByteReplica])
+def test_engine_callbacks_are_not_part_of_the_api(kind: type) -> None:
+    assert {"client_id", "resolve", "reject", "time_out"}.isdisjoint(dir(kind))
