@@ -51,10 +51,18 @@ def expiry_row(expires_ms: int, row_key: bytes) -> bytes:
     return EXPIRIES_FIRST + expires_ms.to_bytes(8) + row_key
 
 
+class _RowDict(dict[bytes, bytes]):
+    """Rows in memory. A deleted row has an empty value."""
+
+    def scan(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the rows in [first, end) in key order, as of this call."""
+        return iter(sorted((key, row) for key, row in self.items() if row and first <= key < end))
+
+
 class StoredRows:
     """Scans the storage rows of a State to list its fields and to find expired Table entries."""
 
-    def __init__(self, store: RowReader) -> None:
+    def __init__(self, store: RowReader | _RowDict) -> None:
         self.store = store
         #: Invariant: no stored expiry row sorts before this key. Scans start here to skip tombstones.
         self._first_expiry = EXPIRIES_FIRST
@@ -89,26 +97,23 @@ class StoredRows:
 
 
 class RowView:
-    """Read-only storage access for a State method. Acts as an empty database if created without storage.
+    """Read-only storage access for a State method.
 
     A disk error is raised and also saved in `self.failure`, in case the user's code swallows the exception.
     """
 
-    def __init__(self, stored: StoredRows | None) -> None:
+    def __init__(self, stored: StoredRows) -> None:
         self._stored = stored
         #: Set if the disk has failed. The user's code may have caught that exception.
         self.failure: RowStoreFailure | None = None
 
     def get(self, row_key: bytes) -> bytes:
         """Return the value of a row, or empty bytes if the row does not exist."""
-        row = None
-        if self._stored is not None:
-            try:
-                row = self._stored.store.get(row_key)
-            except RowStoreFailure as failure:
-                self.failure = failure
-                raise
-        return row or b""
+        try:
+            return self._stored.store.get(row_key) or b""
+        except RowStoreFailure as failure:
+            self.failure = failure
+            raise
 
     def row_keys(self, first: bytes, end: bytes, more: Mapping[bytes, object]) -> Iterator[bytes]:
         """Yield the sorted union of the stored keys and the keys of `more`, within [first, end).
@@ -117,12 +122,12 @@ class RowView:
         included.
         """
         unstored = sorted(key for key in more if first <= key < end)
-        stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
+        stored = (key for key, _ in self._stored.store.scan(first, end))
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
     def expired_count(self, table_row: bytes, time_ms: int) -> int:
         """Count the entries of the Table at key `table_row` that expired by `time_ms` but still exist."""
-        expired = () if self._stored is None else self._guarded(self._stored.expired(time_ms))
+        expired = self._guarded(self._stored.expired(time_ms))
         return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in expired)
 
     def _guarded(self, row_keys: Iterator[bytes]) -> Iterator[bytes]:
@@ -131,3 +136,16 @@ class RowView:
         except RowStoreFailure as failure:
             self.failure = failure
             raise
+
+
+class LocalRows(RowView):
+    """The in-memory storage of a State that was instantiated directly, as in a unit test."""
+
+    def __init__(self) -> None:
+        self._rows = _RowDict()
+        super().__init__(StoredRows(self._rows))
+
+    def commit(self, changes: Changes) -> None:
+        """Store the changed rows."""
+        self._rows.update(changes)
+        self._stored.note_stored(changes)

@@ -29,8 +29,8 @@ from typing import (
 import msgspec
 
 from raftkv.replica.errors import CommandFailed, OutcomeUnknown, result_in
-from raftkv.replica.rows import TABLE_MARK, Changes, RowView, field_row
-from raftkv.replica.table import CallContext, Codec, Table, add_changes
+from raftkv.replica.rows import TABLE_MARK, Changes, LocalRows, field_row
+from raftkv.replica.table import CallContext, Codec, Table, add_changes, unload
 from raftkv.replica.upgrades import fingerprint, version_of
 
 S_contra = TypeVar("S_contra", bound="State", contravariant=True)
@@ -82,7 +82,25 @@ class Command(Generic[S_contra, P, R_co]):
         if state is None:
             return self
         state._call_context.check(changes=True)
+        if state._local_rows is not None:
+            return partial(self._run_directly, state, state._local_rows)
         return partial(self.function, state)
+
+    def _run_directly(self, state: S_contra, rows: LocalRows, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Run the command on a directly instantiated state, and store its changes only if it succeeds."""
+        # The test may have modified fields outside a command. Store them, and drop the cached values,
+        # because the command runs on an instance of its own, as it does on a replica.
+        rows.commit(changes_of(state))
+        for name in vars(state).keys() & schema_of(type(state)).fields.keys():
+            if isinstance(value := vars(state)[name], Table):
+                unload(value)
+            else:
+                del vars(state)[name]
+        now_ms = _current_ms()
+        draft = open_state(type(state), CallContext(rows, lambda: now_ms, lambda: now_ms))
+        result = self.function(draft, *args, **kwargs)
+        rows.commit(changes_of(draft))
+        return result
 
 
 def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
@@ -134,9 +152,14 @@ class State:
     stored, so they must be the same on all replicas. `Final` and `ClassVar` attributes are not fields.
 
     In unit tests, you can instantiate your class directly, as in `Bank()`, and use it without a replica.
+    As on a replica, a failed command is rolled back, and values are stored as copies, so read them again
+    after each command. Unlike on a replica, you can modify fields outside a command, exceptions propagate
+    unchanged, and arguments and results are not validated.
     """
 
     _schema: ClassVar[Schema | None] = None
+    #: Overridden on a directly instantiated state. A ClassVar, because it must not count as a field.
+    _local_rows: ClassVar[LocalRows | None] = None
 
     #: Idempotency key -> (call fingerprint, reply).
     _once: Table[str, tuple[bytes, bytes]] = _Field("_once", _NO_DEFAULT)  # type: ignore[assignment]  # as all fields
@@ -158,7 +181,8 @@ class State:
 
     def __init__(self) -> None:
         self._call_context: CallContext
-        vars(self)["_call_context"] = CallContext(RowView(None), _current_ms, _current_ms)
+        rows = vars(self)["_local_rows"] = LocalRows()
+        vars(self)["_call_context"] = CallContext(rows, _current_ms, _current_ms)
 
     @property
     def now(self) -> datetime:

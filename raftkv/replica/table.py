@@ -135,10 +135,13 @@ class _LoadedEntry:
 class Table(MutableMapping[K, V]):
     """An on-disk dictionary in a `State`. Entries are loaded on demand, so it can be larger than memory.
 
-    `str`, `bytes` and `int` keys are iterated in ascending order. Other key types, such as tuples and enums,
-    are allowed, but cannot contain a set, a dict, a Decimal or a field with a default value. A command keeps
-    every entry that it accesses in memory, so limit it to a few thousand entries. Using a Table after the
-    command or read has returned raises RuntimeError.
+    Only `str`, `bytes` and `int` keys, and NewTypes of them, sort naturally: iteration and `page` return them
+    in the same order as `sorted`. Other key types, such as tuples, floats, datetimes and enums, are ordered
+    by their encoding, so `("b", 1)` comes before `("aa", 1)`. A key cannot contain a set, a dict, a Decimal
+    or a field with a default value.
+
+    A command keeps every entry that it accesses in memory, so limit it to a few thousand entries. Using a
+    Table after the command or read has returned raises RuntimeError.
     """
 
     __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
@@ -282,6 +285,11 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
                 changes[expiry_row(entry.expires_ms, row_key)] = b"\0"
     if count_delta:
         changes[table._row] = count_row(table._call_context.view.get(table._row), count_delta)
+
+
+def unload(table: Table[Any, Any]) -> None:
+    """Drop the cached entries of `table`, so that it reads them from storage again."""
+    table._loaded.clear()
 
 
 def count_row(former: bytes, count_delta: int) -> bytes:

@@ -103,6 +103,49 @@ def test_a_state_works_without_a_cluster() -> None:
 
 
 @pytest.mark.parametrize(
+    ("failure", "error"), [("1 / 0", ZeroDivisionError), ("self.total = 0.5", TypeError)]
+)
+def test_a_failed_command_is_rolled_back_without_a_cluster(failure: str, error: type[Exception]) -> None:
+    house = House()
+    house.run("self.lots['vase'] = Lot(5); self.notes.append('open')")
+    house.numbers.update({1: 1, 2: 2})
+    house.total = 7
+    changes = (
+        "self.lots['vase'].bidders.add('ann'); self.notes.append('sold'); self.total = 8;"
+        "del self.numbers[1]; self.numbers.expire(2, 1); self.run('self.numbers[3] = 3')"
+    )
+    with pytest.raises(error):
+        house.run(f"{changes}; {failure}")
+    with at(house.now + timedelta(hours=1)):
+        assert (dict(house.lots), house.notes, house.total) == ({"vase": Lot(5)}, ["open"], 7)
+        assert house.summary() == (2, [(1, 1), (2, 2)])
+
+
+def test_a_refused_command_is_rolled_back_without_a_cluster() -> None:
+    bank = Bank()
+    with pytest.raises(Short):
+        bank.transfer("ann", "bob", 5)
+    assert dict(bank.cents) == {}
+
+
+def test_a_caught_failure_of_an_inner_command_keeps_its_changes_with_and_without_a_cluster() -> None:
+    code = "try: self.run('self.total = 1; 1 / 0')\nexcept ZeroDivisionError: pass"
+    house = House()
+    house.run(code)
+    leader = Leader(House)
+    leader.apply(House.run, code)
+    assert house.total == leader.read(lambda state: state.total) == 1
+
+
+def test_direct_changes_and_commands_see_each_other_without_a_cluster() -> None:
+    house = House()
+    numbers = house.numbers
+    numbers[1] = house.total = 5
+    house.run("self.numbers[1] += 1; self.total += 1")
+    assert (dict(numbers), house.total) == ({1: 6}, 6)
+
+
+@pytest.mark.parametrize(
     ("body", "complaint"),
     [
         ("count: int", "count: a non-Table field needs a default"),
@@ -205,6 +248,26 @@ def test_a_page_includes_keys_that_extend_the_last_one() -> None:
     assert [cents.page(after, 1)[0][0] for after in (None, "", "a", "a\0")] == list(cents)
 
 
+@pytest.mark.parametrize(
+    ("kind", "keys"),
+    [
+        (str, ["", "Z", "aa", "b", "é"]),
+        (bytes, [b"", b"aa", b"b", b"\xff"]),
+        (int, [-(1 << 63), -1, 0, 256, (1 << 63) - 1]),
+        (NewType("Owner", str), ["aa", "b"]),
+        (tuple[str, int], [("b", 1), ("b", -1), ("aa", 1)]),
+        (float, [1.0, -1.0]),
+    ],
+)
+def test_only_str_bytes_and_int_keys_sort_naturally(kind: Any, keys: list[Any]) -> None:
+    class Index(State):
+        entries: Table[kind, int]
+
+    entries = Index().entries
+    entries.update(dict.fromkeys(reversed(keys), 0))
+    assert list(entries) == keys
+
+
 def test_changes_in_place_are_stored() -> None:
     house = Leader(House)
     house.apply(House.run, "self.lots['vase'] = Lot(5)")
@@ -268,6 +331,7 @@ _STEPS = st.tuples(st.sampled_from(["set", "set", "pop", "expire", "keep"]), *[s
 @given(st.lists(st.tuples(st.lists(_STEPS, max_size=5), st.integers(0, 2), st.booleans()), max_size=12))
 def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None:
     house, model, ends = Leader(House), {}, {}
+    local = House()
     for steps, pause_ms, is_swept in commands:
         house.time_ms += pause_ms
         for step, key, value in [("look", 0, 0), *steps]:
@@ -278,6 +342,8 @@ def test_a_table_is_a_sorted_dictionary_with_expiry(commands: list[Any]) -> None
             for expired in [key for key, end_ms in ends.items() if end_ms <= house.time_ms]:
                 del model[expired], ends[expired]
         assert house.apply(House.change, steps) == (len(model), sorted(model.items()))
+        with at(datetime.fromtimestamp(house.time_ms / 1000, UTC)):
+            assert local.change(steps) == local.summary() == (len(model), sorted(model.items()))
         if is_swept:
             house.store(house.make_entry()[0])
         assert house.read(House.summary) == (len(model), sorted(model.items()))
