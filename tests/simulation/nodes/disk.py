@@ -210,12 +210,12 @@ class Database:
             _perform(self._path, "write")
         self._real.write(batch, options)
 
-    def flush_wal(self, _sync: bool) -> None:
-        """Make earlier writes durable, but not those issued during the call."""
+    def flush_wal(self, sync: bool) -> None:
+        """If `sync` is set, make earlier writes durable, but not those issued during the call."""
         wal = self._wal
         status = os.stat(wal) if os.path.exists(wal) else None
         _perform(self._path, "sync")
-        if status and wal == self._wal:
+        if sync and status and wal == self._wal:
             self._note_synced(status)
 
     def flush(self) -> None:
