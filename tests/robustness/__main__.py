@@ -71,7 +71,9 @@ _WORKLOADS: Final = {
     "full-disks": Workload(
         "nodes recover from full disks", "chaos.full_disks", ("rounds", "disk_mb"), is_isolated=True
     ),
-    "unfit-shards": Workload("unhealthy shards refuse slots", "chaos.unfit_shards", (), is_isolated=True),
+    "unhealthy-shards": Workload(
+        "unhealthy shards refuse slots", "chaos.unhealthy_shards", (), is_isolated=True
+    ),
 }
 _PRESETS: Final = {
     # After a kill, a node finds data that was never synced. It must not rely on that when the power fails.

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.robustness.consistency.links import links_between
 from tests.robustness.consistency.relay import ThreadedRelay
-from tests.robustness.consistency.ways import both_ways
 from tests.support.cluster import Cluster, NodeProcess
 
 HOSTS = (1, 2, 3)
@@ -19,8 +19,8 @@ class _Network(ThreadedRelay):
 
     def isolate(self, host: int) -> None:
         """Drop the packets between this host and the others. Clients still reach it."""
-        ways = [way for other in HOSTS if other != host for way in both_ways(host, other)]
-        self._loop.call_soon_threadsafe(lambda: self.cut(ways, notifies_sender=False))
+        links = [link for other in HOSTS if other != host for link in links_between(host, other)]
+        self._loop.call_soon_threadsafe(lambda: self.cut(links, notifies_sender=False))
 
     def restore(self) -> None:
         """Deliver all packets again."""

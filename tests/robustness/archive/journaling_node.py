@@ -15,17 +15,17 @@ from raftkv.engine.group.applier import Applier
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.raft.types import COMMAND, Entry
-from tests.robustness.archive.oracle import Applied, Journal, Made
+from tests.robustness.archive.oracle import Applied, Journal, Proposed
 from tests.support.forks import run_main_module
 
 
-def journaling_patches(append: Callable[[Made | Applied], None]) -> list[tuple[type, str, Any]]:
+def journaling_patches(append: Callable[[Proposed | Applied], None]) -> list[tuple[type, str, Any]]:
     """Return the patches that pass each record to `append`, as (class, name, method)."""
     real_seal = Overlay.seal
     real_apply = Applier._apply
 
     def seal(overlay: Overlay, term: int, index: int) -> Any:
-        append(Made(term, index, list(overlay.pending.ranges), dict(overlay.pending.puts)))
+        append(Proposed(term, index, list(overlay.pending.ranges), dict(overlay.pending.puts)))
         return real_seal(overlay, term, index)
 
     def apply(applier: Applier, entry: Entry) -> None:

@@ -27,7 +27,7 @@ _VERSION_ROW = b"\x00level"
 _SIZE_BYTES = 4
 
 
-class Made(Struct, array_like=True, tag=True):
+class Proposed(Struct, array_like=True, tag=True):
     """The changes in an entry proposed by a leader. The entry may never be committed."""
 
     term: int
@@ -53,15 +53,15 @@ class Journal:
     def __init__(self, directory: Path) -> None:
         self._descriptor = os.open(directory / f"journal-{time.time_ns()}", os.O_WRONLY | os.O_CREAT, 0o600)
 
-    def append(self, record: Made | Applied) -> None:
+    def append(self, record: Proposed | Applied) -> None:
         data = msgpack.encode(record)
         written_bytes = os.write(self._descriptor, len(data).to_bytes(_SIZE_BYTES) + data)
         assert written_bytes == _SIZE_BYTES + len(data), "the disk is full"
 
 
-def read_journals(directories: Iterable[Path]) -> Iterator[Made | Applied]:
+def read_journals(directories: Iterable[Path]) -> Iterator[Proposed | Applied]:
     """Yield the records in the directories of stopped nodes."""
-    decode = msgpack.Decoder(Made | Applied).decode
+    decode = msgpack.Decoder(Proposed | Applied).decode
     for path in sorted(path for each in directories for path in each.glob("journal-*")):
         with path.open("rb") as file:
             while (size := int.from_bytes(file.read(_SIZE_BYTES))) and len(data := file.read(size)) == size:
@@ -75,14 +75,14 @@ def time_text(time_ms: int) -> str:
 class Oracle:
     """The history of one Raft group."""
 
-    def __init__(self, records: Iterable[Made | Applied]) -> None:
+    def __init__(self, records: Iterable[Proposed | Applied]) -> None:
         """`records` contains the journals of all nodes in the group, in any order."""
-        self._made: dict[tuple[int, int], Made] = {}
+        self._proposed: dict[tuple[int, int], Proposed] = {}
         #: The committed entries by index.
         self.entries: dict[int, Applied] = {}
         for record in records:
-            if isinstance(record, Made):
-                self._made[record.term, record.index] = record
+            if isinstance(record, Proposed):
+                self._proposed[record.term, record.index] = record
             else:
                 known = self.entries.setdefault(record.index, record)
                 assert known == record, f"nodes have applied {known} and {record}"
@@ -103,18 +103,18 @@ class Oracle:
             return time_text(time_ms), self.index_at(time_ms)
         return str(index), index
 
-    def changes(self, last_index: int) -> Iterator[Made]:
+    def changes(self, last_index: int) -> Iterator[Proposed]:
         """Yield the changes of the committed entries up to `last_index`."""
         for index in range(min(self.entries), last_index + 1):
             if self.entries[index].has_commands:
-                yield self._made[self.entries[index].term, index]
+                yield self._proposed[self.entries[index].term, index]
 
     def rows_after(self, index: int) -> Rows:
         rows: Rows = {}
-        for made in self.changes(index):
-            for first, end in made.ranges:
+        for proposed in self.changes(index):
+            for first, end in proposed.ranges:
                 rows = {key: row for key, row in rows.items() if not first <= key < end}
-            for key, row in made.puts.items():
+            for key, row in proposed.puts.items():
                 if row is None:
                     rows.pop(key, None)
                 else:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from tests.robustness.chaos.dials import Dials
+from tests.robustness.chaos.control_files import ControlFiles
 from tests.robustness.chaos.preloading import NotBuilt, built
 from tests.support.cluster import NodeProcess
 
@@ -23,7 +23,7 @@ class JumpingClocks:
 
     def __init__(self, directory: Path) -> None:
         """`directory` holds the library and the control files."""
-        self._dials = Dials(directory, "clock")
+        self._control_files = ControlFiles(directory, "clock")
         self._library: Path | None = None
         #: Why clocks can't be made to jump, or "" if they can.
         self.unavailable_reason = ""
@@ -35,11 +35,11 @@ class JumpingClocks:
     def environment(self, node_id: int) -> dict[str, str]:
         """Return the environment for a node's process. Its clock is correct at first."""
         self.jump(node_id, seconds=0)
-        return {"LD_PRELOAD": str(self._library), "CLOCK_ERROR_FILE": str(self._dials.path(node_id))}
+        return {"LD_PRELOAD": str(self._library), "CLOCK_ERROR_FILE": str(self._control_files.path(node_id))}
 
     def jump(self, node_id: int, *, seconds: int) -> None:
         """Set the error of a node's clock. It takes effect within `CACHE_SECONDS`."""
-        self._dials.write(node_id, f"{seconds:+d}")
+        self._control_files.write(node_id, f"{seconds:+d}")
 
 
 def cluster_lead_seconds(leader: NodeProcess) -> int | None:

@@ -18,7 +18,7 @@ from tests.robustness.chaos.clocks import JumpingClocks
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.chaos.frozen_disks import FrozenDisks
 from tests.robustness.chaos.network import Hosts
-from tests.robustness.consistency.ways import Way
+from tests.robustness.consistency.links import Link
 from tests.support.cluster import Host
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import wait_until
@@ -125,9 +125,9 @@ def test_each_direction_is_cut_and_restored_separately() -> None:
     with _speakers(hosts.open()) as speakers:
         everything = speakers.passing()
         assert len(everything) == 6
-        hosts.cut([Way(1, 2)], notifies_sender=False)
+        hosts.cut([Link(1, 2)], notifies_sender=False)
         assert speakers.passing() == everything - {(1, 2)}
-        hosts.cut([Way(1, 2), Way(3, 1), Way(1, 3)], notifies_sender=True)
+        hosts.cut([Link(1, 2), Link(3, 1), Link(1, 3)], notifies_sender=True)
         assert speakers.passing() == everything - {(1, 2), (3, 1), (1, 3)}
         hosts.heal()
         assert speakers.passing() == everything

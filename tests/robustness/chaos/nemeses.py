@@ -46,7 +46,7 @@ _BACK_SECONDS_MAX = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Arsenal:
+class Injectors:
     """The host resources that faults manipulate."""
 
     hosts: Hosts
@@ -65,7 +65,7 @@ class Nemeses(Faults):
     def __init__(
         self,
         cluster: Cluster,
-        arsenal: Arsenal,
+        injectors: Injectors,
         recorder: Recorder,
         source: random.Random,
         *,
@@ -76,13 +76,13 @@ class Nemeses(Faults):
         """`is_minority_only`: at any time a majority of nodes is connected and not affected by a fault."""
         super().__init__(
             cluster,
-            arsenal.hosts,
+            injectors.hosts,
             recorder,
             source,
             election_timeout_seconds=election_timeout_seconds,
             only=only,
         )
-        self._arsenal = arsenal
+        self._injectors = injectors
         self._is_minority_only = is_minority_only
         self._kinds |= {
             "full disk": self._fill_disk,
@@ -98,7 +98,7 @@ class Nemeses(Faults):
             "failing name resolution": self._fail_names,
             "replace": self._replace,
         }
-        excluded = set(arsenal.missing) | (self._majority_kinds() if is_minority_only else set())
+        excluded = set(injectors.missing) | (self._majority_kinds() if is_minority_only else set())
         self._kinds = {kind: do for kind, do in self._kinds.items() if kind not in excluded}
 
     def _majority_kinds(self) -> set[str]:
@@ -127,18 +127,18 @@ class Nemeses(Faults):
         self._begin("full disk", victims)
         for victim in victims:
             victim.expect_end()
-            disk = self._arsenal.disks[victim.node_id]
+            disk = self._injectors.disks[victim.node_id]
             await asyncio.to_thread(disk.fill, spare_bytes=self._source.choice(_SPARE_BYTES))
         await asyncio.sleep(self._some_seconds() + 1.0)
         for victim in victims:
-            await asyncio.to_thread(self._arsenal.disks[victim.node_id].free)
+            await asyncio.to_thread(self._injectors.disks[victim.node_id].free)
         for victim in victims:
             await self._bring_back(victim)
         self._recorder.end_fault()
 
     async def _fill_with_data(self) -> None:
         """Write until disk space is low, then delete. No node may exit, and all must recover."""
-        cluster, disks = self._cluster, self._arsenal.disks.values()
+        cluster, disks = self._cluster, self._injectors.disks.values()
         await asyncio.to_thread(cluster.wait_until_healthy)
         self._begin("data fills disks", cluster.nodes)
         for disk in disks:
@@ -182,17 +182,17 @@ class Nemeses(Faults):
         self._begin(f"slow disk {_how_many(victims)}", victims)
         delay_ms = self._source.uniform(*_DELAY_MS)
         for victim in victims:
-            self._arsenal.slow_disks.slow(victim.node_id, delay_ms=delay_ms)
+            self._injectors.slow_disks.slow(victim.node_id, delay_ms=delay_ms)
         await asyncio.sleep(self._some_seconds() + 1.0)
         for victim in victims:
-            self._arsenal.slow_disks.slow(victim.node_id, delay_ms=0.0)
+            self._injectors.slow_disks.slow(victim.node_id, delay_ms=0.0)
         self._recorder.end_fault()
 
     async def _freeze_disk(self) -> None:
         """Block all writes and syncs of a node. That can stop its event loop, or only its threads."""
         victim, role = await self._victim()
         self._begin(f"frozen disk {role}", [victim])
-        with self._arsenal.frozen_disks.frozen(victim.node_id):
+        with self._injectors.frozen_disks.frozen(victim.node_id):
             await self._last(victim, role)
         self._recorder.end_fault()
 
@@ -257,13 +257,13 @@ class Nemeses(Faults):
     async def _slow_names(self) -> None:
         """Make every lookup slow, and restart a node."""
         await self._restart_while(
-            "slow name resolution", self._arsenal.names.slow(self._source.uniform(*_LOOKUP_SECONDS))
+            "slow name resolution", self._injectors.names.slow(self._source.uniform(*_LOOKUP_SECONDS))
         )
 
     async def _fail_names(self) -> None:
         """Make every lookup fail, and restart a node."""
         code = self._source.choice((SERVER_FAILURE, NO_SUCH_NAME))
-        await self._restart_while("failing name resolution", self._arsenal.names.failing(code))
+        await self._restart_while("failing name resolution", self._injectors.names.failing(code))
 
     async def _restart_while(self, kind: str, fault: AbstractContextManager[None]) -> None:
         """Restart a node, so that names are looked up. It must reconnect while the name server is bad."""
@@ -299,10 +299,10 @@ class Nemeses(Faults):
             sign = 1 if self._source.random() < forward_part else -1
             seconds = sign * self._source.choice(_JUMP_SECONDS)
             ahead_count += seconds > 0
-            self._arsenal.clocks.jump(victim.node_id, seconds=seconds)
+            self._injectors.clocks.jump(victim.node_id, seconds=seconds)
         await asyncio.sleep(CACHE_SECONDS + self._some_seconds())
         for victim in victims:
-            self._arsenal.clocks.jump(victim.node_id, seconds=0)
+            self._injectors.clocks.jump(victim.node_id, seconds=0)
         await asyncio.sleep(CACHE_SECONDS)
         await asyncio.to_thread(self._check_time, may_reset=ahead_count > self._minority_count)
         self._recorder.end_fault()
@@ -324,13 +324,13 @@ class Nemeses(Faults):
         victims = self._some(len(self._cluster.nodes))
         host_ids = [victim.node_id for victim in victims]
         self._begin(f"slow link {_how_many(victims)}", victims)
-        self._arsenal.hosts.disturb(
+        self._injectors.hosts.disturb(
             host_ids,
             delay_ms=self._source.uniform(*_LINK_DELAY_MS),
             loss_percent=self._source.uniform(*_LOSS_PERCENT),
         )
         await asyncio.sleep(self._some_seconds() + 1.0)
-        self._arsenal.hosts.calm(host_ids)
+        self._injectors.hosts.calm(host_ids)
         self._recorder.end_fault()
 
     async def _storm(self) -> None:

@@ -16,7 +16,7 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from tests.robustness.consistency.ways import Way
+from tests.robustness.consistency.links import Link
 from tests.support.cluster import Host
 
 #: An address of the router, which all hosts can reach.
@@ -31,7 +31,7 @@ class Hosts:
 
     def __init__(self, count: int) -> None:
         self._ids = range(1, count + 1)
-        self._cuts: set[Way] = set()
+        self._cuts: set[Link] = set()
 
     def open(self) -> list[Host]:
         """Create the hosts. Their names need a `NameServer`."""
@@ -40,12 +40,12 @@ class Hosts:
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         _run("ip", "link", "set", "lo", "up")
         for host_id in self._ids:
-            name, link = _name(host_id), _link(host_id)
+            name, device = _name(host_id), _device(host_id)
             _run("ip", "netns", "add", name)
             _batch(
-                f"link add {link} type veth peer name eth0 netns {name}",
-                f"address add 10.77.{host_id}.1/24 dev {link}",
-                f"link set {link} up",
+                f"link add {device} type veth peer name eth0 netns {name}",
+                f"address add 10.77.{host_id}.1/24 dev {device}",
+                f"link set {device} up",
             )
             _batch(
                 f"address add {_address(host_id)}/24 dev eth0",
@@ -59,16 +59,16 @@ class Hosts:
             for host_id in self._ids
         ]
 
-    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
+    def cut(self, links: Iterable[Link], *, notifies_sender: bool) -> None:
         """Cut these links, either silently or so that the senders get an error."""
         action = "unreachable" if notifies_sender else "blackhole"
-        new = set(ways) - self._cuts
+        new = set(links) - self._cuts
         self._cuts |= new
-        _batch(*(f"rule add priority {_PLACE} {_between(way)} {action}" for way in new))
+        _batch(*(f"rule add priority {_PLACE} {_between(link)} {action}" for link in new))
 
     def heal(self) -> None:
         """Restore all links."""
-        _batch(*(f"rule del priority {_PLACE} {_between(way)}" for way in self._cuts))
+        _batch(*(f"rule del priority {_PLACE} {_between(link)}" for link in self._cuts))
         self._cuts.clear()
 
     def netem_unavailable_reason(self) -> str:
@@ -85,21 +85,21 @@ class Hosts:
         for host_id in host_ids:
             delay = (f"{delay_ms:.1f}ms", f"{delay_ms / 2:.1f}ms")
             _run(
-                *("tc", "qdisc", "add", "dev", _link(host_id), "root", "netem"),
+                *("tc", "qdisc", "add", "dev", _device(host_id), "root", "netem"),
                 *("delay", *delay, "loss", f"{loss_percent:.1f}%"),
             )
 
     def calm(self, host_ids: Sequence[int]) -> None:
         """Stop delaying and dropping packets."""
         for host_id in host_ids:
-            _run("tc", "qdisc", "del", "dev", _link(host_id), "root")
+            _run("tc", "qdisc", "del", "dev", _device(host_id), "root")
 
 
 def _name(host_id: int) -> str:
     return f"host{host_id}"
 
 
-def _link(host_id: int) -> str:
+def _device(host_id: int) -> str:
     return f"to{host_id}"
 
 
@@ -107,8 +107,8 @@ def _address(host_id: int) -> str:
     return f"10.77.{host_id}.2"
 
 
-def _between(way: Way) -> str:
-    return f"from {_address(way.sender)} to {_address(way.to)}"
+def _between(link: Link) -> str:
+    return f"from {_address(link.sender)} to {_address(link.to)}"
 
 
 def _batch(*lines: str, inside: str = "") -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.robustness.chaos.dials import Dials
+from tests.robustness.chaos.control_files import ControlFiles
 from tests.robustness.chaos.preloading import NotBuilt, built
 
 
@@ -16,7 +16,7 @@ class SlowDisks:
 
     def __init__(self, directory: Path) -> None:
         """`directory` holds the library and the control files."""
-        self._dials = Dials(directory, "sync-delay")
+        self._control_files = ControlFiles(directory, "sync-delay")
         self._library: Path | None = None
         #: Why disks can't be slowed down, or "" if they can.
         self.unavailable_reason = ""
@@ -28,8 +28,8 @@ class SlowDisks:
     def environment(self, node_id: int) -> dict[str, str]:
         """Return the environment for a node's process. Its disk has no delay at first."""
         self.slow(node_id, delay_ms=0.0)
-        return {"LD_PRELOAD": str(self._library), "SYNC_DELAY_FILE": str(self._dials.path(node_id))}
+        return {"LD_PRELOAD": str(self._library), "SYNC_DELAY_FILE": str(self._control_files.path(node_id))}
 
     def slow(self, node_id: int, *, delay_ms: float) -> None:
         """Set the delay of all later syncs of a node."""
-        self._dials.write(node_id, f"{delay_ms:.3f}")
+        self._control_files.write(node_id, f"{delay_ms:.3f}")

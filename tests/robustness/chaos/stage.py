@@ -11,7 +11,7 @@ from tests.robustness.chaos.clocks import JumpingClocks
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.chaos.frozen_disks import FrozenDisks
 from tests.robustness.chaos.name_server import NameServer
-from tests.robustness.chaos.nemeses import Arsenal, Nemeses, missing
+from tests.robustness.chaos.nemeses import Injectors, Nemeses, missing
 from tests.robustness.chaos.network import Hosts
 from tests.robustness.chaos.slow_disks import SlowDisks
 from tests.robustness.consistency.recorder import Recorder
@@ -50,7 +50,7 @@ class HostsStage(Stage):
             if kind in self._only or (not self._only and os.environ.get("CI")):
                 raise MissingPrerequisite(f"{kind}: {reason}")
             say(f"left out: {kind}: {reason}")
-        self._arsenal = Arsenal(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
+        self._injectors = Injectors(hosts, self._disks, clocks, slow_disks, frozen_disks, names, absent)
         for node in cluster.nodes:
             self._disks[node.node_id] = self._new_disk(node)
             made = [
@@ -77,7 +77,7 @@ class HostsStage(Stage):
         """Return the fault injector."""
         nemeses = Nemeses(
             cluster,
-            self._arsenal,
+            self._injectors,
             recorder,
             source,
             election_timeout_seconds=ELECTION_TIMEOUT_SECONDS,

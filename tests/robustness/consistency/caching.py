@@ -69,7 +69,7 @@ class CachingClient(Client):
 
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[Any]:
-        host, port = self._node.host.address, self._face.port_of(self._node)
+        host, port = self._node.host.address, self._mode.port_of(self._node)
         connection = redis.asyncio.Connection(
             host=host, port=port, protocol=3, socket_timeout=None, socket_connect_timeout=0.5
         )

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 
 import hiredis
 
+from tests.robustness.consistency.client_modes import SCRIPTS
 from tests.robustness.consistency.commands import drawn_counter
-from tests.robustness.consistency.faces import SCRIPTS
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.workload import Client, is_script_refusal
 from tests.support.cluster import NodeProcess

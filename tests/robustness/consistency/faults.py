@@ -16,8 +16,8 @@ from functools import partial
 
 from tests.robustness.consistency.computing import compute, iterations_per_second
 from tests.robustness.consistency.history import Fault
+from tests.robustness.consistency.links import Link, Network, links_between
 from tests.robustness.consistency.recorder import Recorder
-from tests.robustness.consistency.ways import Network, Way, both_ways
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer
 
@@ -208,7 +208,7 @@ class Faults:
         """Pause a node and isolate it, so that it can't learn what has happened meanwhile."""
         victim, role = await self._victim()
         self._begin(f"pause cut off {role}", [victim])
-        self._network.cut(self._all_ways(victim), notifies_sender=False)
+        self._network.cut(self._all_links(victim), notifies_sender=False)
         victim.signal(signal.SIGSTOP)
         await self._last(victim, role)
         victim.signal(signal.SIGCONT)
@@ -287,34 +287,36 @@ class Faults:
     async def _cut_off(self) -> None:
         """Cut all links of a node."""
         victim, role = await self._victim()
-        await self._cut(f"cut off {role}", [victim], self._all_ways(victim), role)
+        await self._cut(f"cut off {role}", [victim], self._all_links(victim), role)
 
     async def _cut_mute(self) -> None:
         """Cut all links from a node, but not those to it."""
         victim, role = await self._victim()
-        ways = [way for way in self._all_ways(victim) if way.sender == victim.node_id]
-        await self._cut(f"cut mute {role}", [victim], ways, role)
+        links = [link for link in self._all_links(victim) if link.sender == victim.node_id]
+        await self._cut(f"cut mute {role}", [victim], links, role)
 
     async def _cut_deaf(self) -> None:
         """Cut all links to a node, but not those from it."""
         victim, role = await self._victim()
-        ways = [way for way in self._all_ways(victim) if way.to == victim.node_id]
-        await self._cut(f"cut deaf {role}", [victim], ways, role)
+        links = [link for link in self._all_links(victim) if link.to == victim.node_id]
+        await self._cut(f"cut deaf {role}", [victim], links, role)
 
     async def _cut_link(self) -> None:
         """Cut the link between two nodes. The third one is still connected to both."""
         one, role = await self._victim()
         other = self._source.choice([node for node in self._cluster.nodes if node is not one])
-        ways = [way for way in self._all_ways(one) if other.node_id in (way.sender, way.to)]
-        await self._cut(f"cut link {role}", [one, other], ways, _FOLLOWER)
+        links = [link for link in self._all_links(one) if other.node_id in (link.sender, link.to)]
+        await self._cut(f"cut link {role}", [one, other], links, _FOLLOWER)
 
     async def _cut_halves(self) -> None:
         """Split the nodes into two parts. One of them is a majority. The leader is in either."""
         nodes = self._cluster.nodes
         minority = self._source.sample(nodes, len(nodes) // 2)
         others = [node for node in nodes if node not in minority]
-        ways = [way for one in minority for other in others for way in both_ways(one.node_id, other.node_id)]
-        await self._cut("cut halves", minority, ways, _FOLLOWER)
+        links = [
+            link for one in minority for other in others for link in links_between(one.node_id, other.node_id)
+        ]
+        await self._cut("cut halves", minority, links, _FOLLOWER)
 
     async def _cut_ring(self) -> None:
         """Connect each node only to its two neighbors.
@@ -323,37 +325,39 @@ class Faults:
         """
         ring = self._source.sample(self._cluster.nodes, len(self._cluster.nodes))
         neighbors = set(zip(ring, [*ring[1:], ring[0]], strict=True))
-        ways = [
-            way
+        links = [
+            link
             for one, other in itertools.combinations(ring, 2)
             if not neighbors & {(one, other), (other, one)}
-            for way in both_ways(one.node_id, other.node_id)
+            for link in links_between(one.node_id, other.node_id)
         ]
-        await self._cut("cut ring", ring, ways, _FOLLOWER)
+        await self._cut("cut ring", ring, links, _FOLLOWER)
 
     async def _cut_bridge(self) -> None:
         """Split the nodes into two halves, and connect both to one node between them."""
         nodes = self._source.sample(self._cluster.nodes, len(self._cluster.nodes))
         left, bridge, right = nodes[: len(nodes) // 2], nodes[len(nodes) // 2], nodes[len(nodes) // 2 + 1 :]
-        ways = [way for one in left for other in right for way in both_ways(one.node_id, other.node_id)]
-        await self._cut("cut bridge", [bridge], ways, _FOLLOWER)
+        links = [
+            link for one in left for other in right for link in links_between(one.node_id, other.node_id)
+        ]
+        await self._cut("cut bridge", [bridge], links, _FOLLOWER)
 
-    async def _cut(self, kind: str, victims: Sequence[NodeProcess], ways: Sequence[Way], role: str) -> None:
+    async def _cut(self, kind: str, victims: Sequence[NodeProcess], links: Sequence[Link], role: str) -> None:
         self._begin(kind, victims)
-        self._network.cut(ways, notifies_sender=self._source.random() < 0.3)
+        self._network.cut(links, notifies_sender=self._source.random() < 0.3)
         if self._source.random() < 0.2:
             await asyncio.to_thread(request_failover, self._source.choice(self._cluster.nodes))
         await self._last(victims[0], role)
         self._network.heal()
         self._recorder.end_fault()
 
-    def _all_ways(self, victim: NodeProcess) -> list[Way]:
+    def _all_links(self, victim: NodeProcess) -> list[Link]:
         """Return all links from and to a node."""
         return [
-            way
+            link
             for other in self._cluster.nodes
             if other is not victim
-            for way in both_ways(victim.node_id, other.node_id)
+            for link in links_between(victim.node_id, other.node_id)
         ]
 
     # -- victims and durations ---------------------------------------------------------------------

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 import hiredis
 
+from tests.robustness.consistency.client_modes import ClientMode
 from tests.robustness.consistency.collections import reply_of, request_of
-from tests.robustness.consistency.faces import Face
 from tests.robustness.consistency.history import History, Operation, by_key
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.workload import named_node
@@ -33,8 +33,8 @@ _PAUSE_SECONDS = 0.1
 class FinalReader:
     """Performs the final reads on any available node."""
 
-    def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder, face: Face) -> None:
-        self._face = face
+    def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder, mode: ClientMode) -> None:
+        self._mode = mode
         self._nodes = nodes
         self._recorder = recorder
         self._settled: dict[bytes, bytes] = {}
@@ -90,7 +90,7 @@ class FinalReader:
         done: list[Operation] = []
         reply = None
         try:
-            wire = await AsyncWire.open(self._face.port_of(node), host=node.host.address, tls=node.tls)
+            wire = await AsyncWire.open(self._mode.port_of(node), host=node.host.address, tls=node.tls)
         except NoAnswer:
             return done, reply
         number, now_ns = self._recorder.next_connection(), time.monotonic_ns()
@@ -101,7 +101,7 @@ class FinalReader:
                 reply = reply_of((b"GET", key), await wire.receive(deadline))
                 if isinstance(reply, hiredis.ReplyError):
                     break
-                read = Operation(FINAL_READER, number, node.node_id, self._face.name, (b"GET", key), now_ns)
+                read = Operation(FINAL_READER, number, node.node_id, self._mode.name, (b"GET", key), now_ns)
                 read.returned_ns, read.reply = time.monotonic_ns(), reply
                 done.append(read)
         except NoAnswer:

@@ -3,7 +3,7 @@
 All times are from one clock, in nanoseconds. Operations that were rejected (MOVED, CLUSTERDOWN, TRYAGAIN,
 LOADING) are separate, because they had no effect.
 
-  {"client": "c1", "connection": 7, "node": 2, "face": "cluster", "command": ["INCR", "k"],
+  {"client": "c1", "connection": 7, "node": 2, "mode": "cluster", "command": ["INCR", "k"],
    "invoked_ns": 5, "returned_ns": 9, "reply": 1}
   {"refused": true, "client": "c1", ...}
   {"fault": "kill", "nodes": [2], "begin_ns": 6, "end_ns": 8}
@@ -41,7 +41,7 @@ class Operation:
     connection: int
     node: int
     #: The kind of listener: "cluster", "readonly", ...
-    face: str
+    mode: str
     command: tuple[bytes, ...]
     #: Time before the first byte of the command was sent.
     invoked_ns: int
@@ -59,7 +59,7 @@ class Operation:
     def __str__(self) -> str:
         words = " ".join(word.decode("latin-1") for word in self.command)
         outcome = "?" if self.returned_ns is None else _shown(self.reply)
-        return f"{self.client} at node {self.node} ({self.face}): {words} -> {outcome}"
+        return f"{self.client} at node {self.node} ({self.mode}): {words} -> {outcome}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ def _operation_record(operation: Operation) -> dict[str, Any]:
         "client": operation.client,
         "connection": operation.connection,
         "node": operation.node,
-        "face": operation.face,
+        "mode": operation.mode,
         "command": [word.decode("latin-1") for word in operation.command],
         "invoked_ns": operation.invoked_ns,
         "returned_ns": operation.returned_ns,

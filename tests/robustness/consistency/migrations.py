@@ -28,10 +28,10 @@ from msgspec import json
 
 from raftkv.server.sharding.commands.shard import ClusterView, ShardState
 from raftkv.server.sharding.state.table import Move, slots_text
+from tests.robustness.consistency.links import Link
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import UNNAMED, Relay
 from tests.robustness.consistency.stage import LocalFaults
-from tests.robustness.consistency.ways import Way
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.wire import AsyncWire, NoAnswer
@@ -282,13 +282,13 @@ class MigrationFaults(LocalFaults):
         super()._begin(self._aimed_kind or kind, victims)
         self._operator.note(f"{self._aimed_kind or kind}: nodes {[node.node_id for node in victims]}")
 
-    def _all_ways(self, victim: NodeProcess) -> list[Way]:
+    def _all_links(self, victim: NodeProcess) -> list[Link]:
         """Add the other shards' links to no node, the victim, or all nodes.
 
         As a result, a deposed leader sometimes keeps exchanging chunks, and sometimes its chunks arrive late.
         """
         unreachable = self._source.choice(([], [victim], self._sharded.nodes))
-        return [*super()._all_ways(victim), *(Way(UNNAMED, node.node_id) for node in unreachable)]
+        return [*super()._all_links(victim), *(Link(UNNAMED, node.node_id) for node in unreachable)]
 
     def _report(self) -> None:
         stats = self._recorder.stats

@@ -126,7 +126,7 @@ class Recorder:
                     EXPIRY,
                     self.next_connection(),
                     operation.node,
-                    operation.face,
+                    operation.mode,
                     (b"DEL", operation.key),
                     operation.invoked_ns,
                 )
@@ -197,7 +197,7 @@ class Recorder:
 
     def _end(self, operation: Operation, outcome: str) -> None:
         self._generation_of(operation).open_count -= 1
-        self.stats.count(operation.face, outcome)
+        self.stats.count(operation.mode, outcome)
 
     def _generation_of(self, operation: Operation) -> _Generation:
         return self._generations[int(operation.key.partition(b":")[0].partition(b"{")[0])]

@@ -58,7 +58,7 @@ class _RelaxedSearch(Search):
         for number in called.musts:
             if now.has(self.problem.musts[number].before):
                 for state in self._bridges(now.state, supply, number):
-                    if self.sightings.allow(now.state, state, now.has):
+                    if self.observed_values.allow(now.state, state, now.has):
                         between = replace(now, state=state, cost=now.cost + 1)
                         after = self.take_must(between, number)
                         if after is not None:

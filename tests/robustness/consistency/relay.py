@@ -23,7 +23,7 @@ import msgspec
 from raftkv.engine.transport.frames import HELLO, FrameReader
 from raftkv.engine.transport.handshake import SignedMessage, decode_hello
 from raftkv.raft.types import ProtocolError
-from tests.robustness.consistency.ways import Way
+from tests.robustness.consistency.links import Link
 
 _READ_BYTES = 1 << 16
 _HANDSHAKE_BYTES_MAX = 1 << 16
@@ -44,11 +44,11 @@ class Relay:
         #: Each short message of an `UNNAMED` connection is delayed by this time.
         self.unnamed_delay_seconds = 0.0
         self._servers: list[asyncio.Server] = []
-        self._silent: set[Way] = set()
-        self._refused: set[Way] = set()
+        self._silent: set[Link] = set()
+        self._refused: set[Link] = set()
         #: Set and replaced whenever a link is restored.
         self._opened = asyncio.Event()
-        self._writers: dict[Way, set[asyncio.StreamWriter]] = {}
+        self._writers: dict[Link, set[asyncio.StreamWriter]] = {}
         self._tasks: set[asyncio.Task[object]] = set()
 
     async def open(self, node_ids: Iterable[int]) -> list[int]:
@@ -68,18 +68,18 @@ class Relay:
         for (sender, name), to in itertools.product(names.items(), names.values()):
             if self._senders.get((sender, to), sender) != name:
                 self._senders[sender, to] = name
-                for writer in self._writers.get(Way(sender, to), ()):
+                for writer in self._writers.get(Link(sender, to), ()):
                     writer.transport.abort()
 
-    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
+    def cut(self, links: Iterable[Link], *, notifies_sender: bool) -> None:
         """Cut these links."""
-        for way in ways:
+        for link in links:
             if notifies_sender:
-                self._refused.add(way)
-                for writer in self._writers.get(way, ()):
+                self._refused.add(link)
+                for writer in self._writers.get(link, ()):
                     writer.transport.abort()
             else:
-                self._silent.add(way)
+                self._silent.add(link)
 
     def heal(self) -> None:
         """Restore all links. Held data is delivered first."""
@@ -116,17 +116,17 @@ class Relay:
             # The listener sends the first message, and the dialer answers it with its HELLO.
             writer.write(await other_reader.read(_READ_BYTES))
             handshake, sender = await _read_handshake(reader)
-            way = Way(self._senders.get((sender, to), sender), to)
-            if way in self._refused:
+            link = Link(self._senders.get((sender, to), sender), to)
+            if link in self._refused:
                 return
-            await self._until_open(way)
-            writers = self._writers.setdefault(way, set())
+            await self._until_open(link)
+            writers = self._writers.setdefault(link, set())
             writers |= {writer, other_writer}
             try:
                 other_writer.write(handshake)
                 async with asyncio.TaskGroup() as group:
-                    there = group.create_task(self._pump(reader, other_writer, way))
-                    back = group.create_task(self._pump(other_reader, writer, way))
+                    there = group.create_task(self._pump(reader, other_writer, link))
+                    back = group.create_task(self._pump(other_reader, writer, link))
                     await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
                     there.cancel()
                     back.cancel()
@@ -135,17 +135,17 @@ class Relay:
         finally:
             other_writer.transport.abort()
 
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way) -> None:
+    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, link: Link) -> None:
         with contextlib.suppress(OSError):
             while data := await reader.read(_READ_BYTES):
-                if way.sender == UNNAMED and self.unnamed_delay_seconds and len(data) < _READ_BYTES:
+                if link.sender == UNNAMED and self.unnamed_delay_seconds and len(data) < _READ_BYTES:
                     await asyncio.sleep(self.unnamed_delay_seconds)
-                await self._until_open(way)
+                await self._until_open(link)
                 writer.write(data)
                 await writer.drain()
 
-    async def _until_open(self, way: Way) -> None:
-        while way in self._silent:
+    async def _until_open(self, link: Link) -> None:
+        while link in self._silent:
             await self._opened.wait()
 
 

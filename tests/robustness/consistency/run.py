@@ -1,4 +1,4 @@
-"""Runs real nodes, clients for every face, faults, and a checker in a separate process.
+"""Runs real nodes, clients for every mode, faults, and a checker in a separate process.
 
 The seed determines the requests and the faults. The timing depends on the machine, so a failing seed may
 need several runs. A run consists of generations of a few seconds, each with its own keys. A generation's
@@ -144,7 +144,7 @@ class Run:
     async def _load(self, cluster: Cluster) -> None:
         faults = self._stage.faults(cluster, self._recorder, fork(self._source))
         clients = self._stage.clients(cluster, self._recorder, fork(self._source))
-        final_reader = FinalReader(cluster.nodes, self._recorder, self._stage.face)
+        final_reader = FinalReader(cluster.nodes, self._recorder, self._stage.mode)
         clients_stop = asyncio.Event()
         self._recorder.stats.restart_silence(time.monotonic_ns())
         async with asyncio.TaskGroup() as group:

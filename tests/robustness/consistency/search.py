@@ -33,9 +33,9 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from tests.robustness.consistency.observed_values import ObservedValues
 from tests.robustness.consistency.problem import Command, Problem
 from tests.robustness.consistency.register import State, Step, step_of
-from tests.robustness.consistency.sightings import Sightings
 
 #: Number of configurations after which the search gives up. A million take a minute or two, and a gigabyte.
 CONFIGURATIONS_MAX = 500_000
@@ -97,7 +97,7 @@ class Search:
         self.problem = problem
         self._configurations_max = configurations_max
         self._tails = _Tails(problem)
-        self.sightings = Sightings(problem)
+        self.observed_values = ObservedValues(problem)
         # At equal times calls come before returns, so that the operations overlap.
         events = [(must.invoked_ns, 0, number) for number, must in enumerate(problem.musts)]
         events += [(must.returned_ns, 1, number) for number, must in enumerate(problem.musts)]
@@ -115,7 +115,7 @@ class Search:
 
     def run(self) -> None:
         """Search the configurations, the best first."""
-        if self.sightings.are_impossible:
+        if self.observed_values.are_impossible:
             raise NotFound
         must_count = len(self.problem.musts)
         begin = Configuration(self.problem.initial, 0, 0, 0, (0,) * len(self._tails.uses), 0, None, None)
@@ -204,7 +204,7 @@ class Search:
         after = Configuration(state, base, window, now.mays, now.spent, now.cost, unproven, shadow)
         for may in must.drops:
             after.mays |= 1 << may
-        return after if self.sightings.allow(now.state, state, after.has) else None
+        return after if self.observed_values.allow(now.state, state, after.has) else None
 
     def _take_mays(self, now: Configuration, called: Called) -> Iterator[Configuration]:
         for number, may in enumerate(self.problem.mays):
@@ -253,7 +253,7 @@ class Search:
             is_late = self._rank[id(step)] < self._rank[id(now.unproven)]
             if is_late and now.unproven(shadow)[0] == state:
                 return now.state
-        if state == now.state or not self.sightings.allow(now.state, state, now.has):
+        if state == now.state or not self.observed_values.allow(now.state, state, now.has):
             return now.state
         return state
 

@@ -17,6 +17,7 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.ownership import Ownership, SlotRanges, decode_ranges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from tests.robustness.consistency.caching import CachingClient
+from tests.robustness.consistency.client_modes import CLUSTER, CLUSTER_TRACKING, READONLY
 from tests.robustness.consistency.commands import (
     drawn_append,
     drawn_counter,
@@ -26,11 +27,10 @@ from tests.robustness.consistency.commands import (
     drawn_mixed,
     drawn_read,
 )
-from tests.robustness.consistency.faces import CLUSTER, CLUSTER_TRACKING, READONLY
 from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.migrations import MigrationFaults
 from tests.robustness.consistency.recorder import Recorder
-from tests.robustness.consistency.stage import Drawers, Loopback, Others, clients_of
+from tests.robustness.consistency.stage import ClientSpecs, Loopback, Others, clients_of
 from tests.robustness.consistency.transactions import (
     LEDGER_TAGS,
     QueueConsumer,
@@ -57,7 +57,7 @@ _ELECTION_TIMEOUT_SECONDS = 0.5
 _LINK_DELAY_SECONDS = 0.03
 #: Each migrating slot holds a list of these items, so that copying it takes at least two chunks.
 _BALLAST = [b"%d" % number * 100 for number in range(100, 1000)]
-_CLIENTS: Drawers = (
+_CLIENTS: ClientSpecs = (
     ("mixed", drawn_mixed, CLUSTER, 3),
     ("counter", drawn_counter, CLUSTER, 2),
     ("append", drawn_append, CLUSTER, 2),
@@ -84,7 +84,7 @@ _SLOT_OFFSETS = dict.fromkeys((layout.KEYS, *layout.PAGE_TABLES, layout.LAZY_FRE
 class ShardedStage(Loopback):
     """Runs the shards as processes on this machine, with one relay between all their nodes."""
 
-    face = CLUSTER
+    mode = CLUSTER
     tags: tuple[bytes, ...] = (b"{a}", b"{b}")
     #: The hash tags of all keys that the clients use.
     _moving_tags: Sequence[bytes] = (*tags, *LEDGER_TAGS)

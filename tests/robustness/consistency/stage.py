@@ -10,6 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.robustness.consistency.caching import CachingClient
+from tests.robustness.consistency.client_modes import (
+    BCAST,
+    CLUSTER,
+    READONLY,
+    STANDALONE,
+    TRACKING,
+    ClientMode,
+)
 from tests.robustness.consistency.commands import (
     Draw,
     drawn_append,
@@ -20,7 +28,6 @@ from tests.robustness.consistency.commands import (
     drawn_mixed,
     drawn_read,
 )
-from tests.robustness.consistency.faces import BCAST, CLUSTER, READONLY, STANDALONE, TRACKING, Face
 from tests.robustness.consistency.faults import COMPUTE_SECONDS, LEADER_PART, Faults, Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import Relay
@@ -52,12 +59,12 @@ SETTINGS: Mapping[str, int | str] = {
     "auto_rejoin": False,  # a rejoin would hide the loss of synced writes in a crash
 }
 ELECTION_TIMEOUT_SECONDS = 0.3
-#: Clients: their name, their commands, their face, and their number.
-Drawers = tuple[tuple[str, Draw, Face, int], ...]
-#: Clients of other classes, and their faces. Only the replies of caches are part of the history.
-Others = tuple[tuple[str, type[Client], tuple[Face, ...]], ...]
+#: Clients: their name, their commands, their mode, and their number.
+ClientSpecs = tuple[tuple[str, Draw, ClientMode, int], ...]
+#: Clients of other classes, and their modes. Only the replies of caches are part of the history.
+Others = tuple[tuple[str, type[Client], tuple[ClientMode, ...]], ...]
 
-_CLIENTS: Drawers = (
+_CLIENTS: ClientSpecs = (
     ("mixed", drawn_mixed, CLUSTER, 2),
     ("mixed", drawn_mixed, STANDALONE, 2),
     ("counter", drawn_counter, CLUSTER, 1),
@@ -84,8 +91,8 @@ _OTHER_CLIENTS: Others = (
 class Stage(ABC):
     """The environment of a run: its cluster, clients, faults and final checks."""
 
-    #: The face of the last reads.
-    face = STANDALONE
+    #: The mode of the last reads.
+    mode = STANDALONE
     #: See `Recorder`.
     tags: tuple[bytes, ...] = (b"",)
 
@@ -107,7 +114,7 @@ class Stage(ABC):
 
     async def audit(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> None:
         """Compare the data with the records of the clients, after they have stopped."""
-        await Accountant("accountant", self.face, cluster.nodes, source, recorder).close_ledgers()
+        await Accountant("accountant", self.mode, cluster.nodes, source, recorder).close_ledgers()
 
     def false_alarms(self, node: NodeProcess) -> list[str]:
         """Return log lines that report unexpected corruption. Nodes resync, so only their logs show it."""
@@ -247,26 +254,26 @@ class LocalFaults(Faults):
 
 def few_clients(cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
     """Return a light load for tests of an operator's steps, which take many times as long on busy nodes."""
-    drawers = (
+    specs = (
         ("mixed", drawn_mixed, CLUSTER, 1),
         ("mixed", drawn_mixed, STANDALONE, 3),
         ("read", drawn_read, READONLY, 1),
     )
-    return clients_of(drawers, (), cluster, recorder, source)
+    return clients_of(specs, (), cluster, recorder, source)
 
 
 def clients_of(
-    drawers: Drawers, others: Others, cluster: Cluster, recorder: Recorder, source: random.Random
+    specs: ClientSpecs, others: Others, cluster: Cluster, recorder: Recorder, source: random.Random
 ) -> list[Client]:
     checked_clients = [
-        Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
-        for name, draw, face, count in drawers
+        Client(f"{name}-{mode.name}-{number}", mode, cluster.nodes, fork(source), recorder, draw=draw)
+        for name, draw, mode, count in specs
         for number in range(1, count + 1)
     ]
     return checked_clients + [
-        kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
-        for name, kind, faces in others
-        for number, face in enumerate(faces, 1)
+        kind(f"{name}-{mode.name}-{number}", mode, cluster.nodes, fork(source), recorder)
+        for name, kind, modes in others
+        for number, mode in enumerate(modes, 1)
     ]
 
 

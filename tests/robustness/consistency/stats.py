@@ -1,4 +1,4 @@
-"""Run statistics: outcomes by face, faults by type, and the longest write outage.
+"""Run statistics: outcomes by mode, faults by type, and the longest write outage.
 
 All times are from one clock, in nanoseconds.
 """
@@ -17,7 +17,7 @@ _OUTCOMES = (ANSWERED, UNCERTAIN, REFUSED)
 class RunStats:
     """The counts and times of a run so far."""
 
-    #: (face, outcome) -> number of operations.
+    #: (mode, outcome) -> number of operations.
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     #: By kind of fault: seconds from its beginning to the next acknowledged write that was sent after that.
@@ -45,9 +45,9 @@ class RunStats:
     #: (kind, begin) of the faults since which no write was acknowledged.
     _unrecovered: list[tuple[str, int]] = field(default_factory=list)
 
-    def count(self, face: str, outcome: str) -> None:
+    def count(self, mode: str, outcome: str) -> None:
         """Count a completed operation."""
-        self.outcomes[face, outcome] += 1
+        self.outcomes[mode, outcome] += 1
 
     def on_fault(self, kind: str, begin_ns: int) -> None:
         """Note the beginning of a fault."""
@@ -94,9 +94,9 @@ class RunStats:
     def report(self) -> str:
         """Return all statistics, one per line."""
         lines = [str(self)]
-        for face in sorted({face for face, _ in self.outcomes}):
-            counts = ", ".join(f"{self.outcomes[face, outcome]} {outcome}" for outcome in _OUTCOMES)
-            lines.append(f"  {face}: {counts}")
+        for mode in sorted({mode for mode, _ in self.outcomes}):
+            counts = ", ".join(f"{self.outcomes[mode, outcome]} {outcome}" for outcome in _OUTCOMES)
+            lines.append(f"  {mode}: {counts}")
         lines.append(f"  {self.elections_count} elections")
         lines.append("  until the next acknowledged write, median and worst, by fault:")
         for kind, count in sorted(self.faults.items()):

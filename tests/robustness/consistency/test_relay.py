@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.engine.transport.frames import HELLO, PREAMBLE
 from raftkv.engine.transport.handshake import URGENT, Authenticator, Endpoint, Hello, Keyring, encode_struct
+from tests.robustness.consistency.links import Link
 from tests.robustness.consistency.relay import Relay
-from tests.robustness.consistency.ways import Way
 from tests.support.waiting import SECONDS_MAX
 
 #: A link counts as cut if no data arrives for this time.
@@ -80,7 +80,7 @@ def test_data_sent_during_a_silent_cut_arrives_late_and_intact() -> None:
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, writer):
-            relay.cut([Way(1, 2)], notifies_sender=False)
+            relay.cut([Link(1, 2)], notifies_sender=False)
             writer.write(b"late")
             assert await listener.receives_nothing()
             relay.heal()
@@ -94,19 +94,19 @@ def test_reset_ends_the_connection() -> None:
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, _):
-            relay.cut([Way(1, 2)], notifies_sender=True)
+            relay.cut([Link(1, 2)], notifies_sender=True)
             assert await listener.receive() == b""
 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("way", [Way(2, 1), Way(1, 3), Way(3, 2)])
-def test_other_links_stay_open(way: Way) -> None:
+@pytest.mark.parametrize("link", [Link(2, 1), Link(1, 3), Link(3, 2)])
+def test_other_links_stay_open(link: Link) -> None:
     """A link is one direction between two nodes. The HELLO shows which one."""
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, writer):
-            relay.cut([way], notifies_sender=False)
+            relay.cut([link], notifies_sender=False)
             writer.write(b"at once")
             assert await listener.receive() == b"at once"
 

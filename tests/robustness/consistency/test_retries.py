@@ -19,8 +19,8 @@ from redis.exceptions import RedisClusterException, ResponseError
 from redis.retry import Retry
 
 from tests.robustness.command import SEED
+from tests.robustness.consistency.client_modes import STANDALONE
 from tests.robustness.consistency.commands import drawn_counter
-from tests.robustness.consistency.faces import STANDALONE
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stage import Loopback

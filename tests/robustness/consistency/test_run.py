@@ -30,8 +30,8 @@ def test_replies_are_linearizable_under_faults(tmp_path: Path) -> None:
     result = _checked_run(Loopback(tmp_path, compute_seconds=(0.4, 0.6)), tmp_path)
     assert result.stats.ledger_lines, result
     assert result.stats.hits_count, result
-    for face in ("cluster", "readonly", "standalone"):
-        assert result.stats.outcomes[face, ANSWERED] > 20, result
+    for mode in ("cluster", "readonly", "standalone"):
+        assert result.stats.outcomes[mode, ANSWERED] > 20, result
 
 
 def test_deposed_leader_serves_no_stale_read(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.consistency.faces import CLUSTER, STANDALONE, Face
+from tests.robustness.consistency.client_modes import CLUSTER, STANDALONE, ClientMode
 from tests.robustness.consistency.history import History
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stats import REFUSED, UNCERTAIN
@@ -20,7 +20,7 @@ from tests.support.wire import LOOPBACK, Decoder, answering
 
 
 def _used(
-    directory: Path, reply: bytes, *, face: Face = CLUSTER, until: Callable[[Recorder], bool]
+    directory: Path, reply: bytes, *, mode: ClientMode = CLUSTER, until: Callable[[Recorder], bool]
 ) -> tuple[Recorder, History]:
     """Let a client use a node that gives the same reply to all requests, until something is recorded."""
 
@@ -29,7 +29,7 @@ def _used(
             node = NodeProcess(1, port, directory, CHECKOUT)
             node.standalone_port = port
             recorder, stop = Recorder(), asyncio.Event()
-            client = Client("c1", face, [node], random.Random(1), recorder, timeout_seconds=(0.05,))
+            client = Client("c1", mode, [node], random.Random(1), recorder, timeout_seconds=(0.05,))
             using = asyncio.create_task(client.run(stop))
             while not until(recorder):
                 await asyncio.sleep(0)
@@ -61,9 +61,9 @@ def test_unknown_is_noted_as_of_unknown_outcome(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error", ["MOVED 1 127.0.0.1:7", "TRYAGAIN later", "CLUSTERDOWN now", "UNKNOWN so"])
-def test_an_error_of_a_cluster_on_the_standalone_face_is_a_complaint(tmp_path: Path, error: str) -> None:
+def test_an_error_of_a_cluster_on_the_standalone_mode_is_a_complaint(tmp_path: Path, error: str) -> None:
     """docs/start/clients.md: any node accepts commands, and behaves like a single Redis."""
-    recorder, _ = _used(tmp_path, f"-{error}\r\n".encode(), face=STANDALONE, until=_is_any_over)
+    recorder, _ = _used(tmp_path, f"-{error}\r\n".encode(), mode=STANDALONE, until=_is_any_over)
     assert error in recorder.complaints[0]
 
 

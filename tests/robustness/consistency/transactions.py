@@ -55,10 +55,10 @@ class _LedgerClient(Client):
             if isinstance(lost, Hang) and self._timeout_seconds == self._timeouts[-1]:
                 names = tuple(str(request[0]).encode() for request in requests)
                 self._recorder.on_hang(
-                    Operation(self.name, self._number, self._node.node_id, self._face.name, names, sent_ns)
+                    Operation(self.name, self._number, self._node.node_id, self._mode.name, names, sent_ns)
                 )
             self._node = self._source.choice(self._nodes)
-            is_loading = self._face.is_standalone and "LOADING" in map(error_prefix, replies)
+            is_loading = self._mode.is_standalone and "LOADING" in map(error_prefix, replies)
             return REFUSED if is_loading else UNCERTAIN, None
         inner = replies[-1] if isinstance(replies[-1], list) else []
         error = next(filter(error_prefix, [*replies, *inner]), None)
@@ -73,7 +73,7 @@ class _LedgerClient(Client):
 
     def _maybe_stay(self, outcome: str) -> bool:
         """Return True to keep the connection. Sometimes change to another node without a reason."""
-        if self._source.random() < self._face.leave_part:
+        if self._source.random() < self._mode.switch_probability:
             self._node = self._source.choice(self._nodes)
             return False
         return outcome in (ANSWERED, ABORTED)
@@ -84,7 +84,7 @@ class Teller(_LedgerClient):
 
     async def _step(self, wire: AsyncWire) -> bool:
         bank = self._recorder.bank
-        if self._face.is_for_reads or self._source.random() < 0.25:
+        if self._mode.is_for_reads or self._source.random() < 0.25:
             outcome, balances = await self._call(wire, *_multi(*(("GET", key) for key in _ACCOUNTS)))
             if outcome == ANSWERED:
                 bank.audits_count += 1

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Sequence
 
 import hiredis
 
+from tests.robustness.consistency.client_modes import ClientMode
 from tests.robustness.consistency.collections import reply_of, request_of
 from tests.robustness.consistency.commands import Draw, drawn_mixed, drawn_read
-from tests.robustness.consistency.faces import Face
 from tests.robustness.consistency.history import Failure, Operation, Reply
 from tests.robustness.consistency.recorder import Recorder
 from tests.support.cluster import NodeProcess
@@ -46,7 +46,7 @@ class Client:
     def __init__(
         self,
         name: str,
-        face: Face,
+        mode: ClientMode,
         nodes: Sequence[NodeProcess],
         source: random.Random,
         recorder: Recorder,
@@ -54,18 +54,18 @@ class Client:
         draw: Draw = drawn_mixed,
         timeout_seconds: Sequence[float] = _TIMEOUT_SECONDS,
     ) -> None:
-        """`draw` returns its commands, unless the face is read-only.
+        """`draw` returns its commands, unless the mode is read-only.
 
         The client picks its timeouts from `timeout_seconds`. Exceeding the last one counts as a node
         failure.
         """
         self.name = name
-        self._face = face
+        self._mode = mode
         self._nodes = nodes
         self._node = source.choice(nodes)
         self._source = source
         self._recorder = recorder
-        self._draw = drawn_read if face.is_for_reads else draw
+        self._draw = drawn_read if mode.is_for_reads else draw
         self._timeouts = timeout_seconds
         #: The number of the connection, and the timeout for its replies.
         self._number = 0
@@ -92,7 +92,7 @@ class Client:
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[AsyncWire]:
         node = self._node
-        wire = await AsyncWire.open(self._face.port_of(node), host=node.host.address, tls=node.tls)
+        wire = await AsyncWire.open(self._mode.port_of(node), host=node.host.address, tls=node.tls)
         with contextlib.closing(wire):
             yield wire
 
@@ -100,8 +100,8 @@ class Client:
         """Open a connection. Raises NoAnswer."""
         self._number = self._recorder.next_connection()
         self._timeout_seconds = self._source.choice(self._timeouts)
-        wire.send(self._face.opening)
-        for command in self._face.opening:
+        wire.send(self._mode.setup_commands)
+        for command in self._mode.setup_commands:
             reply = await wire.receive(self._deadline())
             if reply != b"OK":
                 self._recorder.complaints.append(f"{command} got the reply {reply!r}")
@@ -112,7 +112,7 @@ class Client:
         commands = self._draw_commands()
         now_ns = time.monotonic_ns()
         sent = [
-            Operation(self.name, self._number, self._node.node_id, self._face.name, command, now_ns)
+            Operation(self.name, self._number, self._node.node_id, self._mode.name, command, now_ns)
             for command in commands
         ]
         for operation in sent:
@@ -121,7 +121,7 @@ class Client:
         refusal, has_unknown = await self._outcomes(wire, sent)
         if refusal is not None:
             self._follow(refusal)
-        elif self._source.random() < self._face.leave_part:
+        elif self._source.random() < self._mode.switch_probability:
             self._node = self._source.choice(self._nodes)
             return False
         return refusal is None and not has_unknown
@@ -153,7 +153,7 @@ class Client:
             self._check_error(reply)
             if is_loading and prefix != "LOADING":
                 self._recorder.complaints.append(f"{operation} got the reply {reply!r} after -LOADING")
-            is_loading |= self._face.is_standalone and prefix == "LOADING"
+            is_loading |= self._mode.is_standalone and prefix == "LOADING"
             if isinstance(reply, hiredis.ReplyError) and self._is_refusal(reply):
                 refusal = reply
                 self._recorder.refuse(operation)
@@ -171,9 +171,9 @@ class Client:
         return error_prefix(error) in REFUSALS
 
     def _check_error(self, reply: object) -> None:
-        """Report an error reply that clients of this face do not expect."""
-        if self._face.is_standalone and error_prefix(reply) in _CLUSTER_ERRORS:
-            self._recorder.complaints.append(f"{self.name} ({self._face.name}) was told {reply}")
+        """Report an error reply that clients of this mode do not expect."""
+        if self._mode.is_standalone and error_prefix(reply) in _CLUSTER_ERRORS:
+            self._recorder.complaints.append(f"{self.name} ({self._mode.name}) was told {reply}")
 
     def _reply_of(self, operation: Operation, reply: object) -> Reply:
         if isinstance(reply, hiredis.ReplyError):
@@ -188,7 +188,7 @@ class Client:
         named = named_node(refusal, self._nodes)
         if named is None:
             self._node = self._source.choice(self._nodes)
-        elif self._face.is_for_reads:
+        elif self._mode.is_for_reads:
             self._node = self._source.choice([node for node in self._nodes if node.shard == named.shard])
         else:
             self._node = named

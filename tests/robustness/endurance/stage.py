@@ -18,7 +18,7 @@ from pathlib import Path
 from raftkv.engine import version
 from raftkv.engine.config.settings import EngineConfig
 from tests.robustness.chaos.stage import HostsStage
-from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
+from tests.robustness.consistency.client_modes import CLUSTER, READONLY, STANDALONE
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import run_stage
 from tests.robustness.consistency.stage import fork
@@ -95,7 +95,7 @@ class EnduranceStage(HostsStage):
         self._faults = EnduranceFaults(
             {node: self._disks[node.node_id] for node in cluster.nodes},
             cluster,
-            self._arsenal,
+            self._injectors,
             recorder,
             source,
             election_timeout_seconds=EngineConfig().election_timeout_ms / 1000,
@@ -110,10 +110,10 @@ class EnduranceStage(HostsStage):
         """Return the `consistency` clients, some `transactions` clients, and a bulk writer."""
         nodes = cluster.nodes
         rounds = Rounds(self.tags)
-        self._auditor = Auditor(self.face, nodes, fork(source), recorder, rounds, self._directory / "found")
+        self._auditor = Auditor(self.mode, nodes, fork(source), recorder, rounds, self._directory / "found")
         clients = super().clients(cluster, recorder, source)
-        for number, face in enumerate((STANDALONE, STANDALONE, CLUSTER, READONLY), 1):
-            clients.append(ListClient(f"lists-{number}", face, nodes, fork(source), recorder, rounds))
+        for number, mode in enumerate((STANDALONE, STANDALONE, CLUSTER, READONLY), 1):
+            clients.append(ListClient(f"lists-{number}", mode, nodes, fork(source), recorder, rounds))
         clients += [self._auditor, _BulkClient("bulk", STANDALONE, nodes, fork(source), recorder)]
         for client in clients:
             client.slow_down(_SLOWNESS)

@@ -16,7 +16,7 @@ from tests.support.wire import NoAnswer, ask
 
 _MB = 1 << 20
 #: Small limits are reached quickly, and use little memory. The timeouts are long, because a busy machine must
-#: not cause an election: that would look like the effect of a storm.
+#: not cause an election: that would look like the effect of an attack.
 SETTINGS: dict[str, int | str] = {
     "election_timeout_ms": 5000,
     "request_timeout_ms": 50_000,
@@ -29,7 +29,7 @@ SETTINGS: dict[str, int | str] = {
     "cache_bytes_max": 4 * _MB,
     "log_cache_bytes_max": 4 * _MB,
 }
-#: Maximum growth of a node's resident memory after any number of storms. It consists of the caches and
+#: Maximum growth of a node's resident memory after any number of attacks. It consists of the caches and
 #: buffers above, RocksDB's memtables (two of 64 MB each for log and state), and what the allocator keeps.
 GROWTH_BYTES_MAX = 256 * _MB
 #: The state of a listening socket in /proc/net/tcp.
@@ -38,7 +38,7 @@ _BAD_WORDS = ("Traceback", "never retrieved", "because of a bug", "internal erro
 
 
 class Arena:
-    """The cluster, its taps, and its state before the storms."""
+    """The cluster, its taps, and its state before the attacks."""
 
     def __init__(self, cluster: Cluster, taps: Taps) -> None:
         self.cluster = cluster
@@ -62,16 +62,16 @@ class Arena:
         """Return both client ports of every node."""
         return [port for node in self.nodes for port in (node.port, node.standalone_port)]
 
-    def check(self, storm: str) -> None:
-        """Fail if a storm has harmed the cluster: service, logs, leader, connections and memory."""
+    def check(self, attack: str) -> None:
+        """Fail if an attack has harmed the cluster: service, logs, leader, connections and memory."""
         self._check_service()
         for node in self.nodes:
-            assert node.is_running(), f"node {node.node_id} died in {storm}\n{node.log_tail()}"
-            self._check_log(node, storm)
+            assert node.is_running(), f"node {node.node_id} died in {attack}\n{node.log_tail()}"
+            self._check_log(node, attack)
         term = self._term()
-        assert term == self.term, f"{storm} caused an election: term {self.term} -> {term}"
+        assert term == self.term, f"{attack} caused an election: term {self.term} -> {term}"
         for node in self.nodes:
-            self._check_process(node, storm)
+            self._check_process(node, attack)
 
     def _check_service(self) -> None:
         """Write at every node, and read the value at all nodes, on both ports."""
@@ -88,26 +88,26 @@ class Arena:
                 wire.call("READONLY")
                 assert wire.call("GET", "canary") == str(self._checks).encode()
 
-    def _check_log(self, node: NodeProcess, storm: str) -> None:
+    def _check_log(self, node: NodeProcess, attack: str) -> None:
         text = node.log_text()
         new = text[self._log_bytes_seen[node.node_id] :]
         self._log_bytes_seen[node.node_id] = len(text)
         for word in _BAD_WORDS:
-            assert word not in new, f"node {node.node_id} logged {word!r} in {storm}:\n{new[-4000:]}"
+            assert word not in new, f"node {node.node_id} logged {word!r} in {attack}:\n{new[-4000:]}"
 
-    def _check_process(self, node: NodeProcess, storm: str) -> None:
+    def _check_process(self, node: NodeProcess, attack: str) -> None:
         own_ports = {node.port, node.standalone_port, node.sentinel_port}
         peer_ports = {self.peer_ports[node.node_id]}
         links_count = len(Channel) * (len(self.nodes) - 1)
         wait_until(
             lambda: (accepted(node, own_ports), accepted(node, peer_ports)) == (0, links_count),
-            f"node {node.node_id} has closed the connections of {storm}, and has all of its peers'",
+            f"node {node.node_id} has closed the connections of {attack}, and has all of its peers'",
         )
         memory_bytes = memory_of(node)
         grown = memory_bytes - self._memory_before[node.node_id]
         self.growth_bytes_max = max(self.growth_bytes_max, grown)
         assert grown <= GROWTH_BYTES_MAX, (
-            f"node {node.node_id} grew by {grown >> 20} MB up to {storm}, now {memory_bytes >> 20} MB"
+            f"node {node.node_id} grew by {grown >> 20} MB up to {attack}, now {memory_bytes >> 20} MB"
         )
 
     def _term(self) -> int:

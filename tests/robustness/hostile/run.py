@@ -1,4 +1,4 @@
-"""Runs attacks ("storms") on a real cluster of three nodes, one after the other."""
+"""Runs attacks on a real cluster of three nodes, one after the other."""
 
 from __future__ import annotations
 
@@ -9,39 +9,41 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.robustness.hostile import client_storms, peer_storms
+from tests.robustness.hostile import client_attacks, peer_attacks
 from tests.robustness.hostile.arena import Arena, arena
 from tests.robustness.options import Options, say
 
-Storm = Callable[[Arena, random.Random], None]
-STORMS: Sequence[Storm] = (*client_storms.STORMS, *peer_storms.STORMS)
+Attack = Callable[[Arena, random.Random], None]
+ATTACKS: Sequence[Attack] = (*client_attacks.ATTACKS, *peer_attacks.ATTACKS)
 #: Seconds between two lines of progress.
 _PROGRESS_SECONDS = 30.0
 
 
-def run_round(place: Arena, storms: Sequence[Storm], *, seed: int, number: int, tally: Counter[str]) -> None:
-    """Run each storm once, in an order that depends on the seed, and check the cluster after each."""
-    order = list(storms)
+def run_round(
+    place: Arena, attacks: Sequence[Attack], *, seed: int, number: int, tally: Counter[str]
+) -> None:
+    """Run each attack once, in an order that depends on the seed, and check the cluster after each."""
+    order = list(attacks)
     random.Random(f"{seed}:{number}").shuffle(order)
-    for storm in order:
-        name = storm.__name__
+    for attack in order:
+        name = attack.__name__
         print(f"round {number}: {name}", file=sys.stderr, flush=True)
-        storm(place, random.Random(f"{seed}:{number}:{name}"))
+        attack(place, random.Random(f"{seed}:{number}:{name}"))
         place.check(name)
         tally[name] += 1
 
 
 def run(options: Options, directory: Path) -> bool:
-    """Run rounds of storms until the time is over. Raises AssertionError if the cluster is harmed."""
-    by_name = {storm.__name__: storm for storm in STORMS}
-    storms = [by_name[name] for name in options.selected(by_name)]
+    """Run rounds of attacks until the time is over. Raises AssertionError if the cluster is harmed."""
+    by_name = {attack.__name__: attack for attack in ATTACKS}
+    attacks = [by_name[name] for name in options.selected(by_name)]
     tally: Counter[str] = Counter()
     number = 0
     begin = said = time.monotonic()
     with arena(directory, seed=options.seed) as place:
         while not number or time.monotonic() - begin < options.seconds:
             number += 1
-            run_round(place, storms, seed=options.seed, number=number, tally=tally)
+            run_round(place, attacks, seed=options.seed, number=number, tally=tally)
             if time.monotonic() - said > _PROGRESS_SECONDS:
                 said = time.monotonic()
                 say(f"{said - begin:.0f} s: {_summary(place, number, tally)}")
@@ -52,6 +54,6 @@ def run(options: Options, directory: Path) -> bool:
 
 def _summary(place: Arena, rounds: int, tally: Counter[str]) -> str:
     return (
-        f"{rounds} rounds, {tally.total()} storms, term {place.term}, "
+        f"{rounds} rounds, {tally.total()} attacks, term {place.term}, "
         f"memory grew by {place.growth_bytes_max >> 20} MB at most"
     )

@@ -23,7 +23,7 @@ class Recording:
     data: bytearray = field(default_factory=bytearray)
     is_open: bool = True
     #: True if a bit of the next data must be flipped.
-    must_spoil: bool = False
+    must_corrupt: bool = False
 
 
 class _TappedReader:
@@ -39,8 +39,8 @@ class _TappedReader:
         data = await self._reader.read(bytes_max)
         recording = self._recording
         recording.data += data[: _RECORDED_BYTES_MAX - len(recording.data)]
-        if data and recording.must_spoil:
-            recording.must_spoil = False
+        if data and recording.must_corrupt:
+            recording.must_corrupt = False
             data = flipped(self._random, data)
         return data
 
@@ -57,9 +57,9 @@ class Taps(ThreadedRelay):
         """Return the recordings, the oldest first. Some of the connections are closed."""
         return list(self._recordings)
 
-    def spoil(self, recording: Recording) -> None:
+    def corrupt(self, recording: Recording) -> None:
         """Flip one bit of the next data on an open connection."""
-        recording.must_spoil = True
+        recording.must_corrupt = True
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: int) -> None:
         recording = Recording(self.targets[to])

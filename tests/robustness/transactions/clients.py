@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.robustness.consistency.faces import Face
+from tests.robustness.consistency.client_modes import ClientMode
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
@@ -27,10 +27,10 @@ from tests.robustness.transactions.checker import Anomaly, Append, Read, Transac
 from tests.support.cluster import NodeProcess
 from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, error_prefix
 
-#: The ways to send a transaction. SINGLE is one command without MULTI.
+#: The forms of a transaction. SINGLE is one command without MULTI.
 MULTI, WATCH, EVAL, SINGLE = "MULTI", "WATCH", "EVAL", "single"
 READ_MULTI, EVAL_RO = "read-only MULTI", "EVAL_RO"
-WAYS = (MULTI, WATCH, EVAL, SINGLE, READ_MULTI, EVAL_RO)
+FORMS = (MULTI, WATCH, EVAL, SINGLE, READ_MULTI, EVAL_RO)
 
 _KEYS_COUNT = 8
 _ROUND_TRANSACTIONS = 400
@@ -78,7 +78,7 @@ class Rounds:
         self._tags = itertools.cycle(map(bytes.decode, tags))
         #: The rounds that are not checked yet. Clients use the last one.
         self.unchecked = deque([Round(1, next(self._tags))])
-        #: (way, outcome) -> number of transactions.
+        #: (form, outcome) -> number of transactions.
         self.outcomes = Counter[tuple[str, str]]()
         #: Separate counters for transactions and pipelines, and for values.
         self.numbers = itertools.count(1)
@@ -122,40 +122,40 @@ class CheckingClient(Client):
 
 
 class ListClient(CheckingClient):
-    """Sends transactions in all ways that its face allows, alone and in pipelines."""
+    """Sends transactions in all forms that its mode allows, alone and in pipelines."""
 
     def __init__(
         self,
         name: str,
-        face: Face,
+        mode: ClientMode,
         nodes: Sequence[NodeProcess],
         source: random.Random,
         recorder: Recorder,
         rounds: Rounds,
     ) -> None:
-        super().__init__(name, face, nodes, source, recorder)
+        super().__init__(name, mode, nodes, source, recorder)
         self._rounds = rounds
 
     async def _step(self, wire: AsyncWire) -> bool:
         source = self._source
-        ways = [SINGLE, READ_MULTI, EVAL_RO]
-        if not self._face.is_for_reads:
-            ways += [MULTI, EVAL] * 2
+        forms = [SINGLE, READ_MULTI, EVAL_RO]
+        if not self._mode.is_for_reads:
+            forms += [MULTI, EVAL] * 2
         with self._rounds.current() as current:
-            if not self._face.is_for_reads and source.random() < 0.3:
+            if not self._mode.is_for_reads and source.random() < 0.3:
                 is_usable = await self._watch(wire, current)
             else:
                 count = 1 if source.random() < 0.6 else source.randint(2, _PIPELINE_MAX)
-                drafts = [(way, self._draw_steps(way, current)) for way in source.choices(ways, k=count)]
+                drafts = [(form, self._draw_steps(form, current)) for form in source.choices(forms, k=count)]
                 is_usable = await self._send(wire, drafts, current.history)
-        if is_usable and source.random() < self._face.leave_part:
+        if is_usable and source.random() < self._mode.switch_probability:
             self._node = source.choice(self._nodes)
             return False
         return is_usable
 
-    def _draw_steps(self, way: str, current: Round) -> list[Append | Read]:
-        may_write = way not in (READ_MULTI, EVAL_RO) and not self._face.is_for_reads
-        count = 1 if way == SINGLE else self._source.randint(2, _STEPS_MAX)
+    def _draw_steps(self, form: str, current: Round) -> list[Append | Read]:
+        may_write = form not in (READ_MULTI, EVAL_RO) and not self._mode.is_for_reads
+        count = 1 if form == SINGLE else self._source.randint(2, _STEPS_MAX)
         return [
             Append(key, next(self._rounds.values)) if may_write and self._source.random() < 0.5 else Read(key)
             for key in self._source.choices(current.keys, k=count)
@@ -184,7 +184,7 @@ class ListClient(CheckingClient):
         history: list[Transaction],
         watched: Sequence[Read] = (),
     ) -> bool:
-        """Send transactions, each as its way and its steps, in one pipeline. Add them to the history.
+        """Send transactions, each as its form and its steps, in one pipeline. Add them to the history.
 
         Return False if the connection must not be used again. Raises NoAnswer.
         """
@@ -196,21 +196,21 @@ class ListClient(CheckingClient):
                 [*watched, *steps],
                 now_ns,
                 pipeline=pipeline,
-                origin=f"{way} by {self.name} at node {self._node.node_id}",
+                origin=f"{form} by {self.name} at node {self._node.node_id}",
             )
-            for way, steps in drafts
+            for form, steps in drafts
         ]
         history += sent
         node_id = self._node.node_id
-        requests = [_requests_of(way, steps) for way, steps in drafts]
+        requests = [_requests_of(form, steps) for form, steps in drafts]
         wire.send(itertools.chain(*requests))
         deadline = self._deadline()
         is_usable = True
         try:
-            for pos, (way, steps) in enumerate(drafts):
+            for pos, (form, steps) in enumerate(drafts):
                 for _ in requests[pos]:
                     reply = await wire.receive(deadline)
-                    if self._face.is_standalone and error_prefix(reply) == "LOADING":
+                    if self._mode.is_standalone and error_prefix(reply) == "LOADING":
                         for each in sent[pos:]:  # no later command of the connection may run
                             each.outcome = REFUSED
                         self._on_error(reply)
@@ -218,28 +218,28 @@ class ListClient(CheckingClient):
                     if error_prefix(reply):
                         is_usable = False
                         self._on_error(reply)
-                self._on_reply(sent[pos], way, steps, reply)
+                self._on_reply(sent[pos], form, steps, reply)
         except Hang:
             if self._timeout_seconds == self._timeouts[-1]:
-                ways = tuple(way.encode() for way, _ in drafts)
+                forms = tuple(form.encode() for form, _ in drafts)
                 self._recorder.on_hang(
-                    Operation(self.name, self._number, node_id, self._face.name, ways, now_ns)
+                    Operation(self.name, self._number, node_id, self._mode.name, forms, now_ns)
                 )
             raise
         finally:
-            for (way, _), each in zip(drafts, sent, strict=True):
-                self._rounds.outcomes[way, each.outcome] += 1
-                self._recorder.stats.count(self._face.name, each.outcome)
+            for (form, _), each in zip(drafts, sent, strict=True):
+                self._rounds.outcomes[form, each.outcome] += 1
+                self._recorder.stats.count(self._mode.name, each.outcome)
         return is_usable and all(each.outcome != UNCERTAIN for each in sent)
 
-    def _on_reply(self, sent: Transaction, way: str, steps: Sequence[Append | Read], reply: Any) -> None:
+    def _on_reply(self, sent: Transaction, form: str, steps: Sequence[Append | Read], reply: Any) -> None:
         """Record the last reply of a transaction. `steps` are those that it answers."""
         if error_prefix(reply) == "UNKNOWN":
             return
-        if error_prefix(reply) or (way == WATCH and reply is None):
+        if error_prefix(reply) or (form == WATCH and reply is None):
             sent.outcome = REFUSED
             return
-        results = [reply] if way == SINGLE else reply
+        results = [reply] if form == SINGLE else reply
         expected_types = [int if isinstance(step, Append) else list for step in steps]
         if not isinstance(results, list) or list(map(type, results)) != expected_types:
             self._recorder.complaints.append(f"{sent} got the reply {reply!r}")
@@ -270,7 +270,7 @@ class Auditor(ListClient):
 
     def __init__(
         self,
-        face: Face,
+        mode: ClientMode,
         nodes: Sequence[NodeProcess],
         source: random.Random,
         recorder: Recorder,
@@ -278,7 +278,7 @@ class Auditor(ListClient):
         directory: Path,
     ) -> None:
         """Histories with anomalies are written to `directory`."""
-        super().__init__("auditor", face, nodes, source, recorder, rounds)
+        super().__init__("auditor", mode, nodes, source, recorder, rounds)
         self._directory = directory
         #: The lists of each checked round, by key.
         self._retired: list[dict[str, _Retired]] = []
@@ -299,9 +299,11 @@ class Auditor(ListClient):
                 self._done.set()
         await reading
         lines = self._recorder.stats.ledger_lines
-        for way in WAYS:
-            counts = (f"{self._rounds.outcomes[way, each]} {each}" for each in (ANSWERED, UNCERTAIN, REFUSED))
-            lines.append(f"{way}: {', '.join(counts)}")
+        for form in FORMS:
+            counts = (
+                f"{self._rounds.outcomes[form, each]} {each}" for each in (ANSWERED, UNCERTAIN, REFUSED)
+            )
+            lines.append(f"{form}: {', '.join(counts)}")
         lines.append(f"{self._reread_count} lists were read again at the end")
 
     async def _step(self, wire: AsyncWire) -> bool:
@@ -373,13 +375,13 @@ def _lists_of(final: Transaction) -> dict[str, tuple[int, ...]]:
     return {step.key: tuple(step.values or ()) for step in final.steps if isinstance(step, Read)}
 
 
-def _requests_of(way: str, steps: Sequence[Append | Read]) -> list[Request]:
+def _requests_of(form: str, steps: Sequence[Append | Read]) -> list[Request]:
     """Return the commands of a transaction. The reply to the last one is its result."""
-    if way in (EVAL, EVAL_RO):
+    if form in (EVAL, EVAL_RO):
         values = [step.value if isinstance(step, Append) else "" for step in steps]
-        return [(way, _SCRIPT, len(steps), *(step.key for step in steps), *values)]
+        return [(form, _SCRIPT, len(steps), *(step.key for step in steps), *values)]
     commands: list[Request] = [
         ("RPUSH", step.key, step.value) if isinstance(step, Append) else ("LRANGE", step.key, 0, -1)
         for step in steps
     ]
-    return commands if way == SINGLE else [("MULTI",), *commands, ("EXEC",)]
+    return commands if form == SINGLE else [("MULTI",), *commands, ("EXEC",)]

@@ -17,14 +17,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.robustness.consistency.faces import Face
+from tests.robustness.consistency.client_modes import ClientMode
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.transactions.clients import CheckingClient, Request
 from tests.support.cluster import NodeProcess
 from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
 
-#: The ways in which a client ends its load. A fault may end the load earlier.
+#: How a client ends its load. A fault may end the load earlier.
 COMPLETE, KILL, RESET, HALF_CLOSE = "last reply", "CLIENT KILL", "reset", "half-close"
 ENDINGS = (COMPLETE, KILL, RESET, HALF_CLOSE)
 
@@ -40,7 +40,7 @@ local length = redis.call('RPUSH', KEYS[1], ARGV[1])
 redis.call('PUBLISH', KEYS[1], ARGV[1])
 return length
 """
-#: The ways to append that one load mixes.
+#: The forms of appending that one load mixes.
 _MIXES = (("RPUSH",), ("RPUSH", "PUBLISH"), ("RPUSH", "EVAL"), ("RPUSH", "PUBLISH", "EVAL", "MULTI"))
 
 
@@ -96,16 +96,16 @@ class Loader(CheckingClient):
     def __init__(
         self,
         name: str,
-        face: Face,
+        mode: ClientMode,
         nodes: Sequence[NodeProcess],
         source: random.Random,
         recorder: Recorder,
         tag: bytes,
     ) -> None:
         """All keys begin with the hash tag `tag`. Only runs with shards have one, and they move its slot."""
-        super().__init__(name, face, nodes, source, recorder, timeout_seconds=(ANSWER_SECONDS_MAX,))
+        super().__init__(name, mode, nodes, source, recorder, timeout_seconds=(ANSWER_SECONDS_MAX,))
         self._keys = (f"{tag.decode()}{name}:{number}" for number in itertools.count(1))
-        self._may_slot_move = bool(tag) and not face.is_standalone
+        self._may_slot_move = bool(tag) and not mode.is_standalone
         self._endings = itertools.cycle(source.sample(ENDINGS, len(ENDINGS)))
         self._unchecked = deque[Load]()
         #: (ending, True if only a part took effect) -> number of checked loads.
@@ -169,9 +169,9 @@ class Loader(CheckingClient):
     async def _send(self, load: Load, wire: AsyncWire, killer: AsyncWire, client_id: int) -> None:
         """Send a load, record its replies, and end its connection after some of them."""
         node = self._node
-        term = None if self._face.is_standalone else await _term_of(node)
-        ways = self._source.choices(self._source.choice(_MIXES), k=load.count)
-        requests = [_requests_of(way, load.key, number) for number, way in enumerate(ways)]
+        term = None if self._mode.is_standalone else await _term_of(node)
+        forms = self._source.choices(self._source.choice(_MIXES), k=load.count)
+        requests = [_requests_of(form, load.key, number) for number, form in enumerate(forms)]
         ending_number = int(load.count * self._source.random() ** 3)  # mostly early
         sent_ns = time.monotonic_ns()
         wire.send(itertools.chain(*requests))
@@ -196,18 +196,18 @@ class Loader(CheckingClient):
         except NoAnswer as lost:
             if isinstance(lost, Hang):
                 self._recorder.on_hang(
-                    Operation(self.name, self._number, node.node_id, self._face.name, (b"load",), waiting_ns)
+                    Operation(self.name, self._number, node.node_id, self._mode.name, (b"load",), waiting_ns)
                 )
         # The cluster port continues after an error, so an error that the client missed can leave a gap.
         # If the kill follows only acknowledgments, that takes an election: a node that loses and regains
         # leadership queues MOVED behind the pending replies of earlier writes, and then runs later writes.
         has_errors = bool(load.refused or load.doubtful)
-        may_have_gaps = not self._face.is_standalone and (
+        may_have_gaps = not self._mode.is_standalone and (
             has_errors or not is_killed or term is None or term != await _term_of(node)
         )
-        for number, way in enumerate(ways):
+        for number, form in enumerate(forms):
             # A script reaches its time limit if the node is paused.
-            if number not in load.lengths and (may_have_gaps or way == "EVAL"):
+            if number not in load.lengths and (may_have_gaps or form == "EVAL"):
                 load.doubtful.add(number)
 
     def _on_reply(self, load: Load, number: int, command: Request, reply: Any) -> None:
@@ -219,7 +219,7 @@ class Loader(CheckingClient):
         length = reply[0] if command[0] == "EXEC" and isinstance(reply, list) else reply
         if prefix == "UNKNOWN":
             load.doubtful.add(number)
-        elif prefix == "LOADING" and self._face.is_standalone:  # no later command of the connection may run
+        elif prefix == "LOADING" and self._mode.is_standalone:  # no later command of the connection may run
             load.refused.update(range(number, load.count))
         elif prefix:
             load.refused.add(number)
@@ -264,9 +264,9 @@ async def _term_of(node: NodeProcess) -> str | None:
     return (await asyncio.to_thread(node.raft)).get("raft_current_term")
 
 
-def _requests_of(way: str, key: str, number: int) -> list[Request]:
+def _requests_of(form: str, key: str, number: int) -> list[Request]:
     append = ("RPUSH", key, number)
-    match way:
+    match form:
         case "EVAL":
             return [("EVAL", _SCRIPT, 1, key, number)]
         case "MULTI":

@@ -7,7 +7,7 @@ import random
 from pathlib import Path
 from typing import Any
 
-from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE, Face
+from tests.robustness.consistency.client_modes import CLUSTER, READONLY, STANDALONE, ClientMode
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.sharded_stage import ShardedStage
 from tests.robustness.consistency.stage import Loopback, Stage, fork
@@ -20,8 +20,8 @@ from tests.support.cluster import Cluster
 class ListWorkload(Stage):
     """A mixin that replaces the clients of a stage by clients that append to lists."""
 
-    _faces: tuple[Face, ...] = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
-    _loader_faces: tuple[Face, ...] = (STANDALONE, STANDALONE, CLUSTER)
+    _modes: tuple[ClientMode, ...] = (*[STANDALONE] * 7, *[CLUSTER] * 3, *[READONLY] * 2)
+    _loader_modes: tuple[ClientMode, ...] = (STANDALONE, STANDALONE, CLUSTER)
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
@@ -31,15 +31,15 @@ class ListWorkload(Stage):
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
         rounds = self.rounds
-        self._auditor = Auditor(self.face, cluster.nodes, fork(source), recorder, rounds, self._findings_path)
+        self._auditor = Auditor(self.mode, cluster.nodes, fork(source), recorder, rounds, self._findings_path)
         clients = [
-            ListClient(f"{face.name}-{number}", face, cluster.nodes, fork(source), recorder, rounds)
-            for number, face in enumerate(self._faces, 1)
+            ListClient(f"{mode.name}-{number}", mode, cluster.nodes, fork(source), recorder, rounds)
+            for number, mode in enumerate(self._modes, 1)
         ]
         tags = itertools.cycle(self.tags)
         self._loaders = [
-            Loader(f"{face.name}-loader-{number}", face, cluster.nodes, fork(source), recorder, next(tags))
-            for number, face in enumerate(self._loader_faces, 1)
+            Loader(f"{mode.name}-loader-{number}", mode, cluster.nodes, fork(source), recorder, next(tags))
+            for number, mode in enumerate(self._loader_modes, 1)
         ]
         return [*clients, *self._loaders, self._auditor]
 
@@ -59,6 +59,6 @@ class ListStage(ListWorkload, Loopback):
 class ShardedListStage(ListWorkload, ShardedStage):
     """Transactions on slots that move between shards."""
 
-    _faces = (*[CLUSTER] * 9, *[READONLY] * 3)
-    _loader_faces = (CLUSTER,) * 3
+    _modes = (*[CLUSTER] * 9, *[READONLY] * 3)
+    _loader_modes = (CLUSTER,) * 3
     tags = _moving_tags = (b"{a}", b"{b}", b"{c}")

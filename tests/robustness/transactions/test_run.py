@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.robustness.command import SEED, soak
-from tests.robustness.consistency.faces import CLUSTER
+from tests.robustness.consistency.client_modes import CLUSTER
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
 from tests.robustness.consistency.stats import ANSWERED
-from tests.robustness.transactions.clients import WAYS
+from tests.robustness.transactions.clients import FORMS
 from tests.robustness.transactions.stage import ListStage
 from tests.support.cluster import Cluster
 
@@ -29,31 +29,31 @@ def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> 
 
 
 class _CalmStage(ListStage):
-    """Has no faults, and ends when transactions of each way were committed."""
+    """Has no faults, and ends when transactions of each form were committed."""
 
-    _loader_faces = ()
+    _loader_modes = ()
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
         del source
 
-        def has_each_way() -> bool:
-            return all(self.rounds.outcomes[way, ANSWERED] >= 10 for way in WAYS)
+        def has_each_form() -> bool:
+            return all(self.rounds.outcomes[form, ANSWERED] >= 10 for form in FORMS)
 
-        return Steps(cluster, recorder, lambda _: cluster.wait_for(has_each_way, "commits of each way"))
+        return Steps(cluster, recorder, lambda _: cluster.wait_for(has_each_form, "commits of each form"))
 
 
-def test_transactions_of_each_way_are_committed_and_checked(tmp_path: Path) -> None:
+def test_transactions_of_each_form_are_committed_and_checked(tmp_path: Path) -> None:
     """A run in which all transactions fail would find no anomaly either."""
     result = asyncio.run(Run(_CalmStage(tmp_path), seed=1, seconds=0).run())
     assert result.is_good, result
-    assert result.stats.checked_count >= 10 * len(WAYS), result
+    assert result.stats.checked_count >= 10 * len(FORMS), result
 
 
 class _LoadersStage(ListStage):
     """Has only loaders and no faults."""
 
-    _faces = ()
-    _loader_faces = (CLUSTER,) * 3
+    _modes = ()
+    _loader_modes = (CLUSTER,) * 3
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
         del source

@@ -18,7 +18,7 @@ import pytest
 from raftkv.backup.archive import stores
 from tests.robustness.archive.clients import drawn_write
 from tests.robustness.archive.journaling_node import journaling_patches
-from tests.robustness.archive.oracle import Applied, Made, Oracle, time_text
+from tests.robustness.archive.oracle import Applied, Oracle, Proposed, time_text
 from tests.simulation.nodes.kernel import Process
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
@@ -40,7 +40,7 @@ class Backup:
     agent: Process
 
     def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch, **settings: object) -> None:
-        self.records: list[Made | Applied] = []
+        self.records: list[Proposed | Applied] = []
         for patch in journaling_patches(self.records.append):
             monkeypatch.setattr(*patch)
         monkeypatch.setattr(stores, "_ABANDONED_SECONDS", math.inf)  # files have real timestamps

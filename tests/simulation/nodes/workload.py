@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from tests.robustness.consistency.checker import check
+from tests.robustness.consistency.client_modes import CLUSTER, READONLY, STANDALONE
 from tests.robustness.consistency.commands import drawn_append, drawn_expiring
-from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stats import ANSWERED
 from tests.robustness.consistency.workload import Client
@@ -30,7 +30,7 @@ class Workload:
 
     def __init__(self, world: World, groups: list[list[Machine]]) -> None:
         nodes = [_node_of(machine, shard) for shard, group in enumerate(groups) for machine in group]
-        face = CLUSTER if len(groups) > 1 else STANDALONE
+        mode = CLUSTER if len(groups) > 1 else STANDALONE
         recorder = self._recorder = Recorder([TAG])
         rounds = Rounds([TAG])
 
@@ -38,11 +38,11 @@ class Workload:
             return Random(world.random.random())
 
         clients = [
-            Client("mixed", face, nodes, source(), recorder),
+            Client("mixed", mode, nodes, source(), recorder),
             Client("appender", CLUSTER, nodes, source(), recorder, draw=drawn_append),
-            Client("expirer", face, nodes, source(), recorder, draw=drawn_expiring),
+            Client("expirer", mode, nodes, source(), recorder, draw=drawn_expiring),
             Client("reader", READONLY, nodes, source(), recorder),
-            ListClient("lists 1", face, nodes, source(), recorder, rounds),
+            ListClient("lists 1", mode, nodes, source(), recorder, rounds),
             ListClient("lists 2", CLUSTER, nodes, source(), recorder, rounds),
         ]
         for client in clients:

@@ -19,7 +19,7 @@ from tests.compat.apps.failover.network import unplugged
 from tests.compat.apps.failover.workloads import QUEUES, REDIS_PY_WORKLOADS, Route, Workload
 from tests.compat.apps.servers import HOSTS
 from tests.robustness.chaos.isolation import run_inside
-from tests.robustness.consistency.ways import both_ways
+from tests.robustness.consistency.links import links_between
 from tests.support.waiting import SECONDS_MAX
 
 _POLL_SECONDS = 0.25
@@ -178,8 +178,8 @@ def _failed(deployment: Deployment, host: int, kind: str) -> Iterator[None]:
             with unplugged(deployment.hosts[host]):
                 yield
         case "partition":
-            ways = [way for other in HOSTS if other != host for way in both_ways(host, other)]
-            deployment.network.cut(ways, notifies_sender=False)
+            links = [link for other in HOSTS if other != host for link in links_between(host, other)]
+            deployment.network.cut(links, notifies_sender=False)
             yield
             deployment.network.heal()
 

@@ -13,7 +13,7 @@ from tests.robustness.consistency.problem import TOKEN, Problem
 from tests.robustness.consistency.register import State
 
 
-class Sightings:
+class ObservedValues:
     """The replies with values, by the first token of the value."""
 
     def __init__(self, problem: Problem) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 
-class Dials:
+class ControlFiles:
     """The control files for one fault type."""
 
     def __init__(self, directory: Path, name: str) -> None:

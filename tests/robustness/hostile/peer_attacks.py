@@ -1,7 +1,7 @@
 """Attacks on the peer port by non-members, nodes of other clusters, and replays of recorded traffic.
 
 The cluster has no cluster_secret, because attackers get further without one. raftkv does not tolerate
-Byzantine members (see README), so the storms replay a member's real messages but never forge valid ones.
+Byzantine members (see README), so the attacks replay a member's real messages but never forge valid ones.
 """
 
 from __future__ import annotations
@@ -193,7 +193,7 @@ def replays(arena: Arena, source: random.Random) -> None:
         _wait_for_links(arena)
 
 
-def spoiled_replays(arena: Arena, source: random.Random) -> None:
+def corrupted_replays(arena: Arena, source: random.Random) -> None:
     """Like `replays`, with one flipped bit."""
     for recording in _recordings(arena, source)[:4]:
         data = bytes(recording.data)
@@ -205,10 +205,10 @@ def spoiled_replays(arena: Arena, source: random.Random) -> None:
         _wait_for_links(arena)
 
 
-def spoiled_links(arena: Arena, source: random.Random) -> None:
+def corrupted_links(arena: Arena, source: random.Random) -> None:
     """A bit is flipped on a link between two nodes. They close the connection and open a new one."""
     recording = next(each for each in _recordings(arena, source) if _carries_heartbeats(arena, each))
-    arena.taps.spoil(recording)
+    arena.taps.corrupt(recording)
     wait_until(lambda: not recording.is_open, "a corrupt link is closed")
     _wait_for_links(arena)
 
@@ -219,7 +219,7 @@ def _carries_heartbeats(arena: Arena, recording: Recording) -> bool:
     return hello.channel == URGENT and arena.leader.node_id in (hello.sender.node_id, hello.to)
 
 
-STORMS = (
+ATTACKS = (
     peer_noise,
     oversized_frames,
     cut_handshakes,
@@ -228,6 +228,6 @@ STORMS = (
     impostors,
     bootstrap_requests,
     replays,
-    spoiled_replays,
-    spoiled_links,
+    corrupted_replays,
+    corrupted_links,
 )

@@ -1,4 +1,4 @@
-"""Runs all cases of the workload `unfit-shards`."""
+"""Runs all cases of the workload `unhealthy-shards`."""
 
 from __future__ import annotations
 
@@ -13,4 +13,4 @@ from tests.robustness.command import soak
 def test_migration_to_an_unhealthy_shard_is_rejected(
     tmp_path: Path,
 ) -> None:
-    soak(tmp_path, "unfit-shards")
+    soak(tmp_path, "unhealthy-shards")

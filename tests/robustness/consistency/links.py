@@ -11,22 +11,22 @@ from typing import Protocol
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class Link:
     """A directed link from one node to another."""
 
     sender: int
     to: int
 
 
-def both_ways(one: int, other: int) -> tuple[Way, Way]:
+def links_between(one: int, other: int) -> tuple[Link, Link]:
     """Return both directions between two nodes."""
-    return Way(one, other), Way(other, one)
+    return Link(one, other), Link(other, one)
 
 
 class Network(Protocol):
     """Transfers the messages between nodes."""
 
-    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
+    def cut(self, links: Iterable[Link], *, notifies_sender: bool) -> None:
         """Cut these links, either silently or so that the senders get an error."""
 
     def heal(self) -> None:

@@ -1,6 +1,6 @@
-"""Attacks on the client ports. Each storm is a function of the arena and a random generator.
+"""Attacks on the client ports. Each attack is a function of the arena and a random generator.
 
-A storm checks the replies to its own requests. `Arena.check` then checks the cluster.
+An attack checks the replies to its own requests. `Arena.check` then checks the cluster.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ def unauthenticated_sentinel_clients(arena: Arena, source: random.Random) -> Non
     _is_served_meanwhile(arena)
 
 
-STORMS = (
+ATTACKS = (
     random_bytes,
     mutated_requests,
     wrong_lengths,
