@@ -34,6 +34,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--after-quick", action="store_true", help="omit tests that `make test` runs the same way"
     )
+    parser.addoption("--network", metavar="MODULE:CLASS", help="run the conformance tests on this transport")
 
 
 def pytest_report_header() -> str:

@@ -17,7 +17,7 @@ from tests.support.cli import python, raftkv
 from tests.support.ports import free_port_run
 from tests.support.up import ROOT, running
 from tests.support.waiting import SECONDS_MAX, wait_until
-from tests.unit.engine.health import test_watchdog
+from tests.unit.engine.health.watched import check_dead_watchdog_is_replaced
 
 WITHOUT_LINUX = {"PYTHONPATH": f"{ROOT}:{ROOT}/tests/support/without_linux"}
 WARNING = "not durable across a power loss"
@@ -61,7 +61,7 @@ def test_a_cluster_starts_keeps_a_busy_leader_and_exits_with_its_parent(tmp_path
 
 def test_a_replaced_watchdog_kills_a_process_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", WITHOUT_LINUX["PYTHONPATH"])
-    test_watchdog.test_a_watchdog_that_died_is_replaced()
+    check_dead_watchdog_is_replaced()
 
 
 def test_a_replica_with_a_directory_warns_once(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
@@ -16,37 +15,14 @@ import pytest
 from raftkv.engine.storage.errors import STATE_DROPPED
 from raftkv.engine.storage.state import incoming
 from raftkv.engine.storage.state.corruption import read_corruption
-from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
+from raftkv.replica import NotDone, OutcomeUnknown, Replica
 from raftkv.replica.testing import SimulatedCluster, Simulation
+from tests.simulation.book import Book
 from tests.support.comparison import LAST_ROW, shorten_comparison
 from tests.unit.engine.storage.states import flip_bit, largest_table
 from tests.unit.replica.bank import until
 
 pytestmark = pytest.mark.raftkv_seeds(1)
-
-PAGES_COUNT = 100
-
-
-class Book(State):
-    pages: Table[int, bytes]
-    count: int = 0
-
-    @command
-    def fill(self) -> None:
-        self.pages.update({number: Random(number).randbytes(1000) for number in range(PAGES_COUNT)})
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-    @command
-    def check(self) -> int:
-        return self.checked_count()
-
-    def checked_count(self) -> int:
-        assert all(self.pages[number] == Random(number).randbytes(1000) for number in range(PAGES_COUNT))
-        return self.count
 
 
 Cluster = SimulatedCluster[Replica[Book]]

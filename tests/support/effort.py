@@ -51,7 +51,7 @@ def depends_on_effort(path: Path, root: Path) -> bool:
     ]
     seen: set[str] = set()
     while pending:
-        for name in _imported_names(pending.pop()) - seen:
+        for name in imported_names(pending.pop()) - seen:
             if name == __name__ or name.startswith("hypothesis"):
                 return True
             seen.add(name)
@@ -69,7 +69,7 @@ def _files_of(name: str, root: Path) -> list[Path]:
 
 
 @cache
-def _imported_names(path: Path) -> set[str]:
+def imported_names(path: Path) -> set[str]:
     """Return the dotted names that a file imports, if it exists. Parsing all files would take seconds."""
     found: set[str] = set()
     for package, rest in _IMPORT.findall(path.read_text(encoding="utf-8") if path.exists() else ""):

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.cloud import devices, machines
-from tests.integration.benchmarks.test_session import results_of
+from tests.integration.benchmarks.running import results_of
 from tests.packaging.containers import has_passed_in_namespaces, output_of
 from tests.support.cluster import CHECKOUT
 from tests.support.prerequisites import skip_unless_ci

@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import itertools
-import json
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.workload import SECTIONS
+from tests.integration.benchmarks.running import results_of
 from tests.support.cluster import SOURCE
-
-
-def results_of(directory: Path, options: str) -> Any:
-    """Run the benchmarks, and return their JSON. They must leave only their results behind."""
-    short = ["--rounds", "1", "--seconds", "0.05", "--keys", "100"]
-    assert main([*short, *options.split(), "--dir", str(directory), "--out", str(directory / "out")]) == 0
-    assert [path.name for path in directory.iterdir()] == ["out"]
-    return json.loads((directory / "out/bench.json").read_text())
 
 
 @pytest.mark.needs_tool("redis-server")

@@ -19,31 +19,19 @@ from grpc_tools import protoc
 
 from raftkv.engine.transport.frames import PREAMBLE
 from raftkv.engine.transport.grpc_network import GrpcNetwork, _ReadAhead
-from tests.unit.engine.transport import (
-    test_changing_peers,
-    test_pubsub_channel,
-    test_rpc,
-    test_secrets,
-    test_silent_links,
-    test_snapshot_channel,
-    test_transport,
-)
 from tests.unit.engine.transport.conftest import WithNet
-from tests.unit.engine.transport.loopback import HOST, LOOPS, Net, eventually, run_with
+from tests.unit.engine.transport.loopback import HOST, LOOPS, Net, append, eventually, run_with
 from tests.unit.replica.bank import on_a_loop
 
-for module in (
-    test_rpc,
-    test_changing_peers,
-    test_pubsub_channel,
-    test_secrets,
-    test_silent_links,
-    test_snapshot_channel,
-    test_transport,
-):
-    for name, value in vars(module).items():
-        if name.startswith("test_") and "with_any_net" in value.__code__.co_varnames:
-            globals()[name] = value
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_grpc_passes_the_conformance_tests(loop: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "pytest", "tests/unit/engine/transport", "-k", loop]
+    command += ["--network=raftkv.engine.transport.grpc_network:GrpcNetwork", f"--basetemp={tmp_path}"]
+    ended = subprocess.run(
+        command, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=600
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
 @pytest.fixture(params=LOOPS)
@@ -95,7 +83,7 @@ def test_the_listener_serves_what_the_proto_file_describes(with_any_net: WithNet
 
 
 def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:
-    largest = test_transport.append(1, bytes(range(256)) * (64 << 12))
+    largest = append(1, bytes(range(256)) * (64 << 12))
 
     async def body(net: Net) -> None:
         first, second = await net.pair()

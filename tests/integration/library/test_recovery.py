@@ -23,7 +23,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.replica import ByteReplica, NotDone, Replica, Stopped
-from tests.integration.library.test_replicas import Lines
+from tests.integration.library.lines import Lines
 from tests.unit.replica.bank import Bank, on_a_loop, three_replicas, until
 
 Make = Callable[..., Any]

@@ -29,6 +29,7 @@ from raftkv.replica import (
     lock,
 )
 from raftkv.replica.settings import address_of
+from tests.integration.library.lines import Lines
 from tests.support.certificates import Authority
 from tests.unit.replica.bank import Bank, Short, free_addresses, on_a_loop, three_replicas, until
 
@@ -136,21 +137,6 @@ async def test_the_leaders_work_moves_with_the_leader(tmp_path: Path) -> None:
             task.cancel()
         await asyncio.wait(tasks)
         assert not working
-
-
-class Lines:
-    def __init__(self) -> None:
-        self.text = b""
-
-    def apply(self, command: bytes, _time_ms: int) -> bytes:
-        self.text += command
-        return b"%d" % len(self.text)
-
-    def snapshot(self) -> bytes:
-        return self.text
-
-    def restore(self, snapshot: bytes) -> None:
-        self.text = snapshot
 
 
 @on_a_loop

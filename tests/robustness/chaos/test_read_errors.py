@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.replica import NotDone, Replica
 from tests.robustness.chaos.preloading import NotBuilt, built
-from tests.simulation.test_resync import Book
+from tests.simulation.book import Book
 from tests.support.effort import by_effort
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import SECONDS_MAX

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World
+from tests.support.wire import NoAnswer
+from tests.unit.engine.storage.states import flip_bit, largest_table
 
 
 async def fields(node: Machine, *command: str) -> dict[str, str]:
@@ -38,3 +41,14 @@ async def until_logged(world: World, node: Machine, text: str) -> None:
     """Like `World.event`, but an earlier line counts too."""
     if not world.logged(text=text, on=node):
         await world.event(text=text, on=node)
+
+
+async def archived_index(machine: Machine) -> int:
+    lines = (await machine.call("RAFT", "INFO")).decode().splitlines()
+    return int(dict(line.partition(":")[::2] for line in lines)["log_archived_index"])
+
+
+async def corrupt_and_read(node: Machine) -> None:
+    flip_bit(largest_table(node.data_dir / "state"))
+    with suppress(NoAnswer):
+        await node.call("RAFT", "DIGEST")

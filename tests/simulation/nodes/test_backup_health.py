@@ -20,7 +20,7 @@ from raftkv.backup.archive.archive import LEASE_MS
 from raftkv.backup.archive.errors import AccessDenied, StoreUnavailable
 from raftkv.backup.archive.timeline import format_time
 from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.test_backups import archived_index
+from tests.simulation.nodes.steps import archived_index
 from tests.simulation.nodes.world import World, scenario
 
 pytestmark = pytest.mark.slow

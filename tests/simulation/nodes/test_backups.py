@@ -21,6 +21,7 @@ from tests.robustness.archive.journaling_node import journaling_patches
 from tests.robustness.archive.oracle import Applied, Oracle, Proposed, time_text
 from tests.simulation.nodes.kernel import Process
 from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.steps import archived_index
 from tests.simulation.nodes.world import World, scenario
 from tests.support.effort import by_effort, seeds
 from tests.support.wire import NoAnswer, error_prefix
@@ -166,11 +167,6 @@ class Backup:
         difference = oracle.difference(spare.data_dir, index)
         assert not difference, f"wrong state at {at}: {difference}"
         return ""
-
-
-async def archived_index(machine: Machine) -> int:
-    lines = (await machine.call("RAFT", "INFO")).decode().splitlines()
-    return int(dict(line.partition(":")[::2] for line in lines)["log_archived_index"])
 
 
 @pytest.mark.parametrize("seed", seeds())

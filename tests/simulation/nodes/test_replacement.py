@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import pytest
 
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
-from tests.simulation.nodes.steps import fields, fill, until_logged, until_status_says
+from tests.simulation.nodes.steps import corrupt_and_read, fields, fill, until_logged, until_status_says
 from tests.simulation.nodes.world import World, scenario
-from tests.support.wire import NoAnswer, error_prefix
+from tests.support.wire import error_prefix
 from tests.unit.engine.storage.states import flip_bit, largest_table
 
 pytestmark = pytest.mark.slow
 
 RESYNCED = "resynced the corrupt state"
 NO_MAJORITY = "start a majority of the voters"
-
-
-async def corrupt_and_read(node: Machine) -> None:
-    flip_bit(largest_table(node.data_dir / "state"))
-    with suppress(NoAnswer):
-        await node.call("RAFT", "DIGEST")
 
 
 def restart_with_corrupt_state(node: Machine, **settings: object) -> None:

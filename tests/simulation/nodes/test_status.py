@@ -8,8 +8,7 @@ import pytest
 
 from raftkv.server.monitoring import health
 from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.steps import fill, until_status_says
-from tests.simulation.nodes.test_replacement import corrupt_and_read
+from tests.simulation.nodes.steps import corrupt_and_read, fill, until_status_says
 from tests.simulation.nodes.world import World, scenario
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from raftkv.replica.client import Commands
 from raftkv.replica.state import schema_of
 from raftkv.replica.upgrades import fingerprint
 from tests.support.memory_rows import MemoryRows
-from tests.unit.replica.test_state import Leader
+from tests.unit.replica.leader import Leader
 
 STYLES: dict[str, Callable[..., type]] = {
     "dataclass": dataclasses.make_dataclass,

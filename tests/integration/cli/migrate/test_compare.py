@@ -18,7 +18,7 @@ from tests.support.ports import free_ports
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import ask
-from tests.unit.server.rdb.test_imports import batch
+from tests.unit.server.rdb.batches import batch
 
 pytestmark = pytest.mark.needs_tool("redis-server", "redis-server-8.8", "valkey-server")
 

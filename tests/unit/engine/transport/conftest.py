@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pkgutil import resolve_name
 
 import pytest
 
@@ -20,14 +21,26 @@ def with_net(request: pytest.FixtureRequest) -> WithNet:
     return partial(run_with, request.param, Net)
 
 
-@pytest.fixture(
-    params=[("asyncio", TcpNetwork), ("uvloop", TcpNetwork), ("asyncio", MemoryNetwork)],
-    ids=lambda param: f"{param[0]}-{param[1].__name__}",
-)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "with_any_net" not in metafunc.fixturenames:
+        return
+    cases = [("asyncio", TcpNetwork), ("uvloop", TcpNetwork), ("asyncio", MemoryNetwork)]
+    if name := metafunc.config.getoption("network"):
+        cases = [(loop, resolve_name(name)) for loop in LOOPS]
+    ids = [f"{loop}-{network.__name__}" for loop, network in cases]
+    metafunc.parametrize("with_any_net", cases, ids=ids, indirect=True)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    if config.getoption("network"):
+        items[:] = [item for item in items if "with_any_net" in item.fixturenames]
+
+
+@pytest.fixture
 def with_any_net(request: pytest.FixtureRequest) -> WithNet:
     """As `with_net`, for the tests that every network must pass.
 
-    tests/integration/library/test_grpc.py runs them, too.
+    The option `--network` runs only these tests, on another network.
     """
     loop, make_network = request.param
     return partial(run_with, loop, lambda: Net(make_network()))

@@ -33,6 +33,9 @@ from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import (
+    COMMAND,
+    AppendEntries,
+    Entry,
     Heartbeat,
     Message,
 )
@@ -196,3 +199,17 @@ def is_linked(first: Node, second: Node) -> bool:
 
 def heartbeat(round: int, *, sender: int = 1, to: int = 2) -> Heartbeat:
     return Heartbeat(term=1, sender=sender, to=to, leader_commit=0, round=round)
+
+
+def append(index: int, payload: bytes, *, sender: int = 1, to: int = 2) -> AppendEntries:
+    entries = [Entry(1, index, COMMAND, payload)]
+    return AppendEntries(
+        term=1,
+        sender=sender,
+        to=to,
+        prev_log_index=index - 1,
+        prev_log_term=1,
+        leader_commit=0,
+        round=1,
+        entries=entries,
+    )

@@ -13,10 +13,7 @@ from raftkv.engine.status import ClientPorts
 from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import (
-    COMMAND,
-    AppendEntries,
     AppendEntriesReply,
-    Entry,
     HeartbeatReply,
     Message,
     ProtocolError,
@@ -27,21 +24,7 @@ from raftkv.raft.types import (
     TimeoutNow,
 )
 from tests.unit.engine.transport.conftest import WithNet
-from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, eventually, heartbeat
-
-
-def append(index: int, payload: bytes, *, sender: int = 1, to: int = 2) -> AppendEntries:
-    entries = [Entry(1, index, COMMAND, payload)]
-    return AppendEntries(
-        term=1,
-        sender=sender,
-        to=to,
-        prev_log_index=index - 1,
-        prev_log_term=1,
-        leader_commit=0,
-        round=1,
-        entries=entries,
-    )
+from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, append, eventually, heartbeat
 
 
 def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:

@@ -10,21 +10,10 @@ from raftkv.server.rdb.imports import HAS_DATA, NO_SUCH_IMPORT, OTHER_POSITION
 from tests.support.driven.cluster import three_nodes
 from tests.support.executor import Replica, check_rows, transaction
 from tests.support.wire import error_prefix
+from tests.unit.server.rdb.batches import batch, words
 
 LIBRARY = b"#!lua name=library\nredis.register_function('one', function() return 1 end)"
 NOW_MS = 5000
-
-
-def words(text: str) -> list[bytes]:
-    return text.encode().split()
-
-
-def batch(before: str, after: str, *requests: str | list[bytes], import_id: bytes = b"id") -> list[bytes]:
-    command = [b"RAFT", b"IMPORT", b"APPLY", import_id, b"all", before.encode(), after.encode()]
-    for request in requests:
-        args = words(request) if isinstance(request, str) else request
-        command += b"%d" % len(args), *args
-    return command
 
 
 def write(replica: Replica, request: str | list[bytes]) -> Reply:

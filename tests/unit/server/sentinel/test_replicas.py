@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
-from tests.unit.server.sentinel.test_sentinel import ADDRESS, address_of, fields_of
+from tests.unit.server.sentinel.replies import ADDRESS, address_of, fields_of
 
 REPLICAS = "SENTINEL replicas mymaster"
 UP = "slave"

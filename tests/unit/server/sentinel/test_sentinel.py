@@ -11,22 +11,14 @@ from raftkv.server.core.command_table import LOCAL
 from raftkv.server.sentinel.commands import build_sentinel_table
 from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Cluster, three_nodes
+from tests.unit.server.sentinel.replies import ADDRESS, address_of, fields_of
 
-ADDRESS = "SENTINEL get-master-addr-by-name mymaster"
 NO_LEADER = "LOADING this node has no leader; try another Sentinel"
 
 
 @pytest.fixture
 def cluster() -> Cluster:
     return three_nodes(with_sentinel=True)
-
-
-def address_of(node_id: int) -> list[bytes]:
-    return [b"127.0.0.1", b"%d" % (6000 + node_id)]
-
-
-def fields_of(flat: list[bytes]) -> dict[str, str]:
-    return {name.decode(): value.decode() for name, value in zip(flat[::2], flat[1::2], strict=True)}
 
 
 def texts(client: Client, *requests: str | list[bytes]) -> list[str]:
