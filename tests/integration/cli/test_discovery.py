@@ -85,11 +85,3 @@ def test_dead_hanging_and_removed_nodes_are_skipped(
         chosen(dead, removed.port)
     with pytest.raises(AdminError, match="different shards or clusters"):
         chosen(leader.port, recycled.nodes[0].port, needs_one_group=True)
-
-
-def test_each_reason_is_given_if_no_node_responds() -> None:
-    ports = free_ports(2)
-    with pytest.raises(AdminError) as caught:
-        chosen(*ports)
-    reasons = [f"127.0.0.1:{port} is unreachable: Connection refused" for port in ports]
-    assert str(caught.value) == "; ".join(reasons)

@@ -31,9 +31,7 @@ MUTANTS = [
     Mutant(
         "restored_files_are_not_synced",
         edited(replay._fetch_snapshot, "os.fsync(copy.fileno())", "pass"),
-        killed_by=(
-            "integration/cli/restore/test_restore.py::test_each_step_of_a_restore_is_durable_before_the_next"
-        ),
+        killed_by=("unit/backup/test_restore.py::test_each_step_of_a_restore_is_durable_before_the_next"),
         failure=r"ValueError: .* not in list",
     ),
     # If that cluster fails before the node has joined it, the node may bootstrap an empty one.

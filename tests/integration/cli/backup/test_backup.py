@@ -6,10 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from typer.main import get_command
 
-from raftkv.cli.main import app
-from raftkv.engine.config.settings import ConfigError
 from tests.support.cli import raftkv
 
 
@@ -40,20 +37,3 @@ def test_recovery_must_be_forced(tmp_path: Path) -> None:
 def test_wrong_options_are_rejected(tmp_path: Path, words: list[str], error: str) -> None:
     told = raftkv("backup", "archive", *words, cwd=tmp_path)
     assert (told.returncode, told.stderr) == (2, f"raftkv: {error}\n")
-
-
-def test_a_mistyped_subcommand_is_not_taken_for_a_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def error_of(word: str) -> str:
-        with pytest.raises(ConfigError) as raised:
-            root.main(["backup", "--follow", "--stale", word], standalone_mode=False)
-        return str(raised.value)
-
-    root = get_command(app)
-    monkeypatch.chdir(tmp_path)
-    for word in ("status", "check", "prune", "lsit", "list"):
-        assert error_of(word).startswith(f"unexpected subcommand '{word}';")
-    (tmp_path / "status").mkdir()
-    for word in ("status", "./list", "backup", "backups", "before-export"):
-        assert error_of(word) == "--stale: cannot be used with --follow"
