@@ -53,7 +53,7 @@ PYTEST = -m pytest $(PYTEST_OPTIONS)
 # If this variable were set, each of the hundreds of test nodes would recompile the bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help help-all run test static check fix docs \
+.PHONY: help help-all run test static check fix docs reference \
 	test-slow test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
 	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
 	soak soak-mixed endurance coverage bench fault-table fixtures lock clean install-test-tools install-apps \
@@ -96,6 +96,7 @@ help-all:
 	@echo "  make bench             benchmark against Redis and etcd; see BENCH_ARGS=--help"
 	@echo "  make fault-table       compare applications on raftkv and Redis under faults; see TABLE_ARGS=--help"
 	@echo "  make docs              build the documentation site in site/"
+	@echo "  make reference         regenerate the reference pages for settings, commands, metrics and the library"
 	@echo "  make compiled          create the compiled build in build/compiled; needs a C compiler"
 	@echo "  make wheel             build a compiled wheel in dist/"
 	@echo "  make dist              build the release artifacts in dist/"
@@ -182,6 +183,10 @@ fixtures: $(VENV)/.installed-dev
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/simulation tests/unit
+
+reference: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.packaging.test_docs
+	$(BIN)/python -m tests.packaging.test_library_reference
 
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict

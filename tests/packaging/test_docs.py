@@ -1,7 +1,7 @@
 """Tests of the documentation: its links, the names of files and functions, and the generated lists.
 
 test_docs_examples.py runs the examples.
-`python -m tests.packaging.test_docs` writes the generated parts of the pages in docs/reference.
+`make reference` writes the generated parts of the pages in docs/reference.
 """
 
 from __future__ import annotations
@@ -155,17 +155,17 @@ def anchors(text: str) -> set[str]:
 
 
 def test_configuration_page_lists_the_settings_of_the_code() -> None:
-    """After changing a setting, run `python -m tests.packaging.test_docs`."""
+    """After changing a setting, run `make reference`."""
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration_page()
 
 
 def test_commands_page_lists_the_commands_of_the_table() -> None:
-    """After changing a command, run `python -m tests.packaging.test_docs`."""
+    """After changing a command, run `make reference`."""
     assert COMMANDS.read_text(encoding="utf-8") == commands_page()
 
 
 def test_metrics_page_lists_the_metrics_of_the_table() -> None:
-    """After changing a metric, run `python -m tests.packaging.test_docs`."""
+    """After changing a metric, run `make reference`."""
     assert METRICS_PAGE.read_text(encoding="utf-8") == metrics_page()
 
 

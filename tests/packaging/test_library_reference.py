@@ -1,6 +1,6 @@
 """Generates docs/library/api.md from the docstrings, and runs the Python examples of the library's pages.
 
-After changing a docstring, run `python -m tests.packaging.test_library_reference` to rewrite the page.
+After changing a docstring, run `make reference` to rewrite the page.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ def _filled(text: str, indent: str = "") -> str:
 
 
 def test_reference_shows_the_current_docstrings() -> None:
-    """After changing a docstring, run `python -m tests.packaging.test_library_reference`."""
+    """After changing a docstring, run `make reference`."""
     assert (PAGES / "api.md").read_text(encoding="utf-8") == reference_page()
 
 
