@@ -33,6 +33,10 @@ jobs:
     needs: source
     uses: ./.github/workflows/ci.yml
 
+  audit:
+    needs: source
+    uses: ./.github/workflows/audit.yml
+
   # cibuildwheel compiles in a manylinux container, so that the wheels also work on older distributions.
   wheels:
     needs: source
@@ -80,7 +84,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: [tests, wheels, image]
+    needs: [tests, audit, wheels, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:

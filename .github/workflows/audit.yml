@@ -1,0 +1,31 @@
+name: Audit
+
+on:
+  pull_request:
+    paths: ["**/requirements.lock"]
+  schedule:
+    - cron: "43 2 * * *"
+  workflow_dispatch:
+  workflow_call:  # from release.yml
+
+permissions:
+  contents: read
+
+jobs:
+  # Checks the locked Python packages for known vulnerabilities, without installing them.
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    strategy:
+      fail-fast: false
+      matrix:
+        lock:
+          - requirements.lock
+          - tests/compat/apps/requirements.lock
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install pip-audit==2.10.1
+      - run: pip-audit --strict --no-deps --disable-pip --requirement ${{ matrix.lock }}
