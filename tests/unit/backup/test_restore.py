@@ -82,6 +82,7 @@ def test_a_restore_needs_the_required_volume(restore_point: RestorePoint, tmp_pa
 
 
 @pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", "_RANGES_MAX"])
+@pytest.mark.sampled
 def test_each_entry_is_restored_exactly(
     group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
@@ -104,6 +105,7 @@ def test_each_entry_is_restored_exactly(
         assert rows_at(group.cluster_archive.locate(RestoreTarget(index=index))) == rows
 
 
+@pytest.mark.slow
 def test_a_replay_survives_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replay, "_BUFFER_BYTES", 64 << 10)
     monkeypatch.setattr(replay, "_BATCH_BYTES", 1)
@@ -206,6 +208,7 @@ def test_directory_that_another_restore_has_just_finished_is_left_alone(
     assert_is_restored(path)
 
 
+@pytest.mark.slow
 def test_interrupted_restore_cannot_be_served_and_starts_over(
     restore_point: RestorePoint, tmp_path: Path
 ) -> None:
@@ -231,6 +234,7 @@ def test_interrupted_restore_cannot_be_served_and_starts_over(
 
 @pytest.mark.parametrize("is_missing", [False, True])
 @pytest.mark.parametrize("objects", ["files/*", "timelines/*/snapshots/*", "timelines/*/log/*"])
+@pytest.mark.sampled
 def test_a_corrupt_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
     small_archive(tmp_path / "archive")
     archive = Archive(str(tmp_path / "archive"))
