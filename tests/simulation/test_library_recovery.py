@@ -10,9 +10,10 @@ from raftkv.replica import NotDone
 from raftkv.replica.testing import Simulation
 from tests.unit.replica.bank import Bank
 
-pytestmark = [pytest.mark.raftkv_seeds(1), pytest.mark.slow]
+pytestmark = pytest.mark.raftkv_seeds(1)
 
 
+@pytest.mark.slow
 async def test_the_next_replica_can_be_wiped_once_the_previous_one_is_ready(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     await cluster[1].apply(Bank.deposit, "ann", 5)
@@ -26,6 +27,7 @@ async def test_the_next_replica_can_be_wiped_once_the_previous_one_is_ready(simu
     assert await cluster.client().read(Bank.balance, "ann") == 5
 
 
+@pytest.mark.slow
 async def test_a_partitioned_replica_writes_no_stale_backup(simulation: Simulation, tmp_path: Path) -> None:
     cluster = await simulation.start(Bank)
     leader = await cluster.leader()

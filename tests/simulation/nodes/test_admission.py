@@ -18,8 +18,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import NoAnswer
 
-pytestmark = pytest.mark.slow
-
 NO_MAJORITY = "start a majority of the voters"
 UNLISTED = "is not in `members` on node"
 #: Virtual seconds for which a forbidden event must not happen.
@@ -68,6 +66,7 @@ async def check_waiting(world: World, machines: Sequence[Machine], remedy: str) 
 # -- one node is wiped --
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_wiped_leader_replaces_itself(world: World) -> None:
     leader, *_ = group = await bootstrap(world)
@@ -77,6 +76,7 @@ async def test_a_wiped_leader_replaces_itself(world: World) -> None:
 
 
 @pytest.mark.parametrize("step", ["nonce", "agreed", "cluster_id"])
+@pytest.mark.slow
 @scenario
 async def test_a_node_is_wiped_during_the_bootstrap(world: World, step: str) -> None:
     a, *_ = group = world.start("abc")
@@ -92,6 +92,7 @@ async def test_a_node_is_wiped_during_the_bootstrap(world: World, step: str) -> 
 
 @pytest.mark.parametrize("fault", ["second wipe", "leader restarts"])
 @pytest.mark.parametrize("step", ["learners", "outgoing"])
+@pytest.mark.slow
 @scenario
 async def test_a_replacement_is_interrupted(world: World, step: str, fault: str) -> None:
     leader, wiped, _ = group = await bootstrap(world)
@@ -119,6 +120,7 @@ async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None
     await check_whole(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None:
     """The copy has none of the votes and entries of the id that the original was assigned later."""
@@ -138,6 +140,7 @@ async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
+@pytest.mark.slow
 @scenario
 async def test_a_wiped_majority_waits_while_the_leader_is_up(world: World, names: str) -> None:
     wiped = (await bootstrap(world, names))[len(names) // 2 :]
@@ -145,6 +148,7 @@ async def test_a_wiped_majority_waits_while_the_leader_is_up(world: World, names
     await check_waiting(world, wiped, NO_MAJORITY)
 
 
+@pytest.mark.slow
 @scenario
 async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None:
     a, b, last = group = await bootstrap(world)
@@ -177,6 +181,7 @@ async def test_wiped_nodes_with_a_stale_list_bootstrap_no_second_cluster(world: 
 
 
 @pytest.mark.parametrize("replaced_count", [1, 3])
+@pytest.mark.slow
 @scenario
 async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_count: int) -> None:
     """With 3, every node has run without its volume, so the old volume has no current member id."""
@@ -191,6 +196,7 @@ async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_co
 
 
 @pytest.mark.parametrize("case", ["removed", "no auto_rejoin"])
+@pytest.mark.slow
 @scenario
 async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: World, case: str) -> None:
     leader, node, _ = group = await bootstrap(world, auto_rejoin=case == "removed")
@@ -209,6 +215,7 @@ async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: Worl
     await check_whole(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: World) -> None:
     node, *_ = group = await bootstrap(world)
@@ -222,6 +229,7 @@ async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: W
     assert world.logged(text="cluster id mismatch", on=node)
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_old_volume_cancels_a_replacement_in_progress(world: World) -> None:
     leader, wiped, _ = group = await bootstrap(world)
@@ -233,6 +241,7 @@ async def test_an_old_volume_cancels_a_replacement_in_progress(world: World) -> 
     assert leader.membership.voters == (1, 2, 3)
 
 
+@pytest.mark.slow
 @scenario
 async def test_without_auto_rejoin_an_old_copy_exits_and_never_votes_again(world: World) -> None:
     leader, node, other = await bootstrap(world, auto_rejoin=False)
@@ -247,6 +256,7 @@ async def test_without_auto_rejoin_an_old_copy_exits_and_never_votes_again(world
     assert node.process is None
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world: World) -> None:
     """The node was down when it was removed."""
@@ -261,6 +271,7 @@ async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world
 
 
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
+@pytest.mark.slow
 @scenario
 async def test_a_removed_node_closes_its_connections_and_says_why(world: World, place: int) -> None:
     group = await bootstrap(world)
@@ -286,6 +297,7 @@ def check_refused(world: World, member: Machine, clones: Sequence[Machine]) -> N
 
 
 @pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.sampled
 @scenario
 async def test_clones_do_not_replace_their_stopped_originals(world: World, count: int) -> None:
     """Two clones are a majority. They commit their own addresses, and dial the third original."""
@@ -307,6 +319,7 @@ async def test_clones_do_not_replace_their_stopped_originals(world: World, count
     assert await group[0].call("GET", "staging") is None
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_clones_have_admitted_is_rejected(world: World) -> None:
     group = await bootstrap(world)
@@ -322,6 +335,7 @@ async def test_a_node_that_clones_have_admitted_is_rejected(world: World) -> Non
     await check_whole(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> None:
     """The clones have all been replaced, so nothing reveals the origin of the last node to join."""
@@ -339,6 +353,7 @@ async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> N
     check_refused(world, group[2], [z])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_listed_clone_does_not_move_its_running_original(world: World) -> None:
     leader, original, stopped = await bootstrap(world)
@@ -350,6 +365,7 @@ async def test_a_listed_clone_does_not_move_its_running_original(world: World) -
 
 
 @pytest.mark.parametrize(("place", "is_listed"), [(0, False), (1, False), (1, True)])
+@pytest.mark.slow
 @scenario
 async def test_adding_the_clone_of_a_running_member_fails(world: World, place: int, is_listed: bool) -> None:
     leader, _, other = group = await bootstrap(world)
@@ -369,6 +385,7 @@ async def test_adding_the_clone_of_a_running_member_fails(world: World, place: i
     assert other.membership == membership, "the move was approved"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_renamed_member_reachable_at_its_old_name_is_not_a_clone(world: World) -> None:
     leader, renamed, _ = group = await bootstrap(world)
@@ -379,6 +396,7 @@ async def test_a_renamed_member_reachable_at_its_old_name_is_not_a_clone(world: 
     await check_whole(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone(world: World) -> None:
     leader, other, away = await bootstrap(world)
@@ -396,6 +414,7 @@ async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no
     await world.write(away)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new_leader(world: World) -> None:
     (old,) = await bootstrap(world, "a")
@@ -415,6 +434,7 @@ async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new
 # -- changed and stale addresses --
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_member_moves_once_an_operator_adds_its_address(world: World) -> None:
     leader, old, other = await bootstrap(world)
@@ -428,6 +448,7 @@ async def test_a_member_moves_once_an_operator_adds_its_address(world: World) ->
     assert leader.membership.voters == (1, 2, 3)
 
 
+@pytest.mark.slow
 @scenario
 async def test_nodes_keep_their_ids_at_other_listed_addresses(world: World) -> None:
     group = await bootstrap(world)
@@ -444,6 +465,7 @@ async def test_nodes_keep_their_ids_at_other_listed_addresses(world: World) -> N
     assert [each.id for each in moved] == [3, 2, 1]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_member_whose_name_gets_a_new_ip_needs_no_operator(world: World) -> None:
     leader, old, other = await bootstrap(world)
@@ -455,6 +477,7 @@ async def test_a_member_whose_name_gets_a_new_ip_needs_no_operator(world: World)
     assert leader.membership.voters == (1, 2, 3)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
     leader, other, reused = await bootstrap(world)
@@ -469,6 +492,7 @@ async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
     await check_whole(world, [leader, other, reused])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_second_process_does_not_replace_a_running_member(world: World) -> None:
     _, member, _ = group = await bootstrap(world)
@@ -479,6 +503,7 @@ async def test_a_second_process_does_not_replace_a_running_member(world: World) 
     await check_whole(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -> None:
     leader, lost, other = await bootstrap(world)
@@ -489,6 +514,7 @@ async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -
     await check_whole(world, [leader, new, other])
 
 
+@pytest.mark.slow
 @scenario
 async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World) -> None:
     """As when the pods of two shards get each other's former IP addresses."""
@@ -505,6 +531,7 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World)
     await world.until_healthy([x, y])
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_empty_node_waits_while_two_clusters_answer(world: World) -> None:
     (a,) = await bootstrap(world, "a")
@@ -534,6 +561,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> N
 # -- the lists differ --
 
 
+@pytest.mark.slow
 @scenario
 async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
     """A shorter list removes no members, and an unlisted member can still rejoin."""
@@ -548,6 +576,7 @@ async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
     await check_whole(world, [*group, d])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_wiped_learner_stays_a_learner(world: World) -> None:
     group = await bootstrap(world)
@@ -557,6 +586,7 @@ async def test_a_wiped_learner_stays_a_learner(world: World) -> None:
     await check_whole(world, group, [d])
 
 
+@pytest.mark.slow
 @scenario
 async def test_member_set_scales_as_the_helm_chart_does(world: World) -> None:
     """The old pods keep their list until the new ones are ready, and volumes outlast their pods."""
@@ -577,6 +607,7 @@ async def test_member_set_scales_as_the_helm_chart_does(world: World) -> None:
         await added[1].stop()
 
 
+@pytest.mark.slow
 @scenario
 async def test_empty_nodes_wait_until_their_lists_agree(world: World) -> None:
     group = world.start("ab", "abc") + world.start("cde", "abcde")

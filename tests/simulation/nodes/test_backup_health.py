@@ -23,8 +23,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import archived_index
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 TAKEOVER_SECONDS = LEASE_MS / 1000 + 3 * ROUND_SECONDS
 
 
@@ -101,6 +99,7 @@ async def restored_value(world: World, *options: str) -> bytes:
 @pytest.mark.parametrize(
     "lost", ["*/files/*", "*/timelines/*/snapshots/*", "*/timelines/*/log/*", "*/INFO", "everything"]
 )
+@pytest.mark.slow
 @scenario
 async def test_a_backup_that_loses_an_object_becomes_restorable_again(world: World, lost: str) -> None:
     """The cluster is idle, so that only the periodic check can notice."""
@@ -145,6 +144,7 @@ async def test_a_backup_is_reported_as_broken_until_a_snapshot_succeeds(world: W
     assert await restored_value(world) == b"new"
 
 
+@pytest.mark.slow
 @scenario
 async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(world: World) -> None:
     (first,), _ = await world.bootstrap_shards("a", "b")
@@ -164,6 +164,7 @@ async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(w
 
 
 @pytest.mark.parametrize("fault", ["unreachable", "lost later", "clock"])
+@pytest.mark.slow
 @scenario
 async def test_a_fault_of_one_shard_breaks_the_backup_of_all(world: World, fault: str) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")
@@ -185,6 +186,7 @@ async def test_a_fault_of_one_shard_breaks_the_backup_of_all(world: World, fault
 
 
 @pytest.mark.parametrize("fault", ["clock", "outage"])
+@pytest.mark.slow
 @scenario
 async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: World, fault: str) -> None:
     production = await backed_up(world)
@@ -204,6 +206,7 @@ async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: Wo
     await production.write("new")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_removed_shard_that_hangs_does_not_hold_up_the_agent(world: World) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")
@@ -215,6 +218,7 @@ async def test_a_removed_shard_that_hangs_does_not_hold_up_the_agent(world: Worl
     assert await agent.failure() is None
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(world: World) -> None:
     agent = await backed_up(world)
@@ -226,6 +230,7 @@ async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(wo
     assert len(agent.objects("*/timelines/*/snapshots/*")) == 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_agent_that_has_never_written_exits_and_is_reported(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -239,6 +244,7 @@ async def test_an_agent_that_has_never_written_exits_and_is_reported(world: Worl
     assert not agent.ready_file.exists()
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_idle_window_can_be_restored(world: World) -> None:
     agent = await backed_up(world)
@@ -251,6 +257,7 @@ async def test_an_idle_window_can_be_restored(world: World) -> None:
     assert await restored_value(world, "--at", at) == b"old"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_store: stores.Directory, _names: Sequence[str]) -> None:
@@ -265,6 +272,7 @@ async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pyt
     assert await restored_value(world) == b"new"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_drill_does_not_write_to_the_archive_of_a_live_cluster(world: World) -> None:
     """Production is idle for longer than a lease, and then restarts its agent."""
@@ -286,6 +294,7 @@ async def test_a_drill_does_not_write_to_the_archive_of_a_live_cluster(world: Wo
     assert await restored_value(world) == b"production"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: World) -> None:
     """The old agent keeps running. When its cluster returns, the old agent is the one that must wait."""
@@ -308,6 +317,7 @@ async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: Worl
     assert await restored_value(world, f"--cluster={new_id}") == b"new"
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -321,6 +331,7 @@ async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> Non
     await agent.write("after")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_later_snapshot_that_keeps_failing_is_reported(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -339,6 +350,7 @@ async def test_a_later_snapshot_that_keeps_failing_is_reported(
     await world.until(agent.ready_file.exists)
 
 
+@pytest.mark.slow
 @scenario
 async def test_failed_pruning_is_reported_and_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_arguments: object, **_options: object) -> None:
@@ -352,6 +364,7 @@ async def test_failed_pruning_is_reported_and_retried(world: World, monkeypatch:
     await world.until(agent.ready_file.exists)
 
 
+@pytest.mark.slow
 @scenario
 async def test_status_says_when_no_agent_is_reporting(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -368,6 +381,7 @@ async def test_status_says_when_no_agent_is_reporting(world: World) -> None:
     await world.until(lacks_agent)
 
 
+@pytest.mark.slow
 @scenario
 async def test_connections_to_former_members_are_closed(
     world: World, monkeypatch: pytest.MonkeyPatch

@@ -26,8 +26,6 @@ from tests.simulation.nodes.world import World, scenario
 from tests.support.effort import by_effort, seeds
 from tests.support.wire import NoAnswer, error_prefix
 
-pytestmark = pytest.mark.slow
-
 FAULTS: Final = (
     *("crashed leader", "isolated leader", "wiped node", "all nodes crash"),
     *("killed agent", "isolated agent", "second agent", "failing archive", "hanging archive"),
@@ -170,6 +168,7 @@ class Backup:
 
 
 @pytest.mark.parametrize("seed", seeds())
+@pytest.mark.slow
 @scenario
 async def test_every_point_is_restored_exactly_after_faults(
     world: World, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -193,6 +192,7 @@ async def test_every_point_is_restored_exactly_after_faults(
     await world.write(backup.spare)  # fails unless it has the last acknowledged write
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_restore_delivers_no_archived_message(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     backup = Backup(world, monkeypatch)

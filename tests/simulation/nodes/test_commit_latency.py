@@ -11,8 +11,6 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import AsyncWire, NoAnswer
 
-pytestmark = pytest.mark.slow
-
 
 async def send(machine: Machine, *words: str | int) -> AsyncWire:
     """Send a command on a new connection, and give it time to arrive."""
@@ -26,6 +24,7 @@ async def reply_of(wire: AsyncWire) -> Any:
     return await wire.receive(asyncio.get_running_loop().time() + 10)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_push_and_the_pop_that_it_unblocks_share_one_round_trip(world: World) -> None:
     leader, *_ = await world.bootstrap()
@@ -60,6 +59,7 @@ async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(wor
     assert await old.call("LRANGE", "jobs", 0, -1) == [b"b"]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_slow_fsync_at_the_leader_stalls_no_read(world: World) -> None:
     leader, follower, _ = await world.bootstrap()

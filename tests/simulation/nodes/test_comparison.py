@@ -17,8 +17,6 @@ from tests.simulation.nodes.world import World, scenario
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.wire import NoAnswer
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def _short_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,6 +50,7 @@ async def next_pass(world: World, node: Machine) -> Comparison:
 @pytest.mark.parametrize(
     "position", [pytest.param(0, marks=pytest.mark.release), 1], ids=["leader", "follower"]
 )
+@pytest.mark.slow
 @scenario
 async def test_a_corrupt_node_is_resynced_once(world: World, position: int) -> None:
     group = await in_mid_pass(world)
@@ -65,6 +64,7 @@ async def test_a_corrupt_node_is_resynced_once(world: World, position: int) -> N
     assert world.logged("data_match")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_wrong_diagnosis_resyncs_nothing(world: World) -> None:
     leader, victim, _ = await in_mid_pass(world)
@@ -120,6 +120,7 @@ async def test_an_outvoted_leader_neither_serves_nor_spreads_its_value(world: Wo
     assert not world.logged("state_corrupt")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None:
     leader, victim, _ = await with_good_value(world)
@@ -145,6 +146,7 @@ async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None
 @pytest.mark.parametrize(
     "is_known", [True, pytest.param(False, marks=pytest.mark.release)], ids=["disputed", "undetected"]
 )
+@pytest.mark.slow
 @scenario
 async def test_a_node_and_its_snapshot_do_not_outvote_the_good_copy(world: World, is_known: bool) -> None:
     leader, copy, good = await in_mid_pass(world)
@@ -162,6 +164,7 @@ async def test_a_node_and_its_snapshot_do_not_outvote_the_good_copy(world: World
     assert good.engine.disks.kv_store.get(FIRST_ROW) is None
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_pass_gets_past_a_busy_stream(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digests, "_DOUBLING_RANGES", 4)
@@ -173,6 +176,7 @@ async def test_a_pass_gets_past_a_busy_stream(world: World, monkeypatch: pytest.
     assert state(leader).verified == {1, 2, 3}
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_last_member_loses_its_mark(world: World) -> None:
     leader, wrong, absent = await in_mid_pass(world)
@@ -186,6 +190,7 @@ async def test_the_last_member_loses_its_mark(world: World) -> None:
     await world.cli("backup", world.path / "archive", node=leader)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_only_good_copy_survives_faults_in_different_ranges(world: World) -> None:
     """The leader's wrong row is in a range that has already matched. Results survive restarts."""
@@ -212,6 +217,7 @@ async def test_the_only_good_copy_survives_faults_in_different_ranges(world: Wor
 
 
 @pytest.mark.parametrize("is_one_range", [True, False])
+@pytest.mark.sampled
 @scenario
 async def test_no_node_is_resynced_if_all_are_corrupt(world: World, is_one_range: bool) -> None:
     group = await in_mid_pass(world)
@@ -226,6 +232,7 @@ async def test_no_node_is_resynced_if_all_are_corrupt(world: World, is_one_range
     assert not world.logged("state_corrupt")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_pass_ends_despite_writes_and_frequent_elections(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -249,6 +256,7 @@ async def test_a_pass_ends_despite_writes_and_frequent_elections(
     assert not world.logged("data_mismatch")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_pass_continues_after_a_restart_of_all_nodes(world: World) -> None:
     node, *_ = group = await in_mid_pass(world, 40)
@@ -266,6 +274,7 @@ async def test_a_pass_continues_after_a_restart_of_all_nodes(world: World) -> No
 
 
 @pytest.mark.parametrize("is_long", [True, False])
+@pytest.mark.slow
 @scenario
 async def test_an_absent_node_is_verified_only_if_it_returns_soon(world: World, is_long: bool) -> None:
     leader, other, absent = await in_mid_pass(world, 40)

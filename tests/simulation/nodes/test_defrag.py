@@ -8,9 +8,8 @@ from raftkv.engine import digests
 from raftkv.engine.health import corruption_check
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 @scenario
 async def test_defragmentation_frees_deleted_values_and_keeps_the_log(world: World) -> None:
     leader, *_ = group = await world.bootstrap(log_tail_bytes="16mb")
@@ -28,6 +27,7 @@ async def test_defragmentation_frees_deleted_values_and_keeps_the_log(world: Wor
         assert b"log_first_index:1\r\n" in await machine.call("RAFT", "INFO")
 
 
+@pytest.mark.slow
 @scenario
 async def test_defragmentation_is_refused_while_a_backup_pins_the_files(world: World) -> None:
     (node,) = await world.bootstrap("a")

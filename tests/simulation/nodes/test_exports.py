@@ -8,9 +8,8 @@ import pytest
 
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 @scenario
 async def test_an_export_does_not_count_as_a_backup(world: World) -> None:
     """It would silence the alert for missing backups."""
@@ -22,6 +21,7 @@ async def test_an_export_does_not_count_as_a_backup(world: World) -> None:
     assert node.server.backups.completed_s > 0
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_export_waits_while_the_only_node_sends_a_backup(world: World) -> None:
     (node,) = await world.bootstrap("a")

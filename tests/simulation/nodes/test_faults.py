@@ -12,8 +12,6 @@ from tests.simulation.nodes.steps import fields
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
 
-pytestmark = pytest.mark.slow
-
 #: Errors that guarantee that the command had no effect.
 DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 
@@ -27,6 +25,7 @@ async def pipeline(world: World, node: Machine, *commands: str) -> list[Any]:
     return replies
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_leader_reports_its_stalled_disk_and_completes_the_pending_write(world: World) -> None:
     leader, *others = group = await world.bootstrap()
@@ -43,6 +42,7 @@ async def test_a_leader_reports_its_stalled_disk_and_completes_the_pending_write
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_writes_survive_successive_failovers(world: World) -> None:
     leader, *_ = group = await world.bootstrap()
@@ -56,7 +56,7 @@ async def test_writes_survive_successive_failovers(world: World) -> None:
         leader = successor
 
 
-@pytest.mark.parametrize("end", ["terminate", "crash"])
+@pytest.mark.parametrize("end", [pytest.param("terminate", marks=pytest.mark.slow), "crash"])
 @scenario
 async def test_a_restart_of_all_nodes_loses_no_write_and_revives_no_key(world: World, end: str) -> None:
     """A restart replays the log with the times in its entries."""
@@ -79,6 +79,7 @@ async def test_a_restart_of_all_nodes_loses_no_write_and_revives_no_key(world: W
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_without_a_quorum_requests_get_errors(world: World) -> None:
     """Proposed writes get -UNKNOWN. Other requests get errors that guarantee no effect."""
@@ -115,6 +116,7 @@ async def test_the_last_follower_serves_nothing(world: World) -> None:
     await world.write(last)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_paused_follower_delays_no_write_and_catches_up(world: World) -> None:
     leader, paused, _ = group = await world.bootstrap()
@@ -128,7 +130,40 @@ async def test_a_paused_follower_delays_no_write_and_catches_up(world: World) ->
     assert leader.is_leader
 
 
+@pytest.mark.parametrize(
+    ("fault", "position"),
+    [("freeze", 0), ("freeze", 1), ("partition", 0)],
+    ids=["frozen leader", "frozen follower", "deposed leader"],
+)
+@scenario
+async def test_an_abandoned_write_does_not_overwrite_a_later_one(
+    world: World, fault: str, position: int
+) -> None:
+    """The client times out, and continues on another node. In a partition, the node never sees it leave."""
+    group = await world.bootstrap()
+    victim = group[position]
+    wire = await victim.connect()
+    wire.send([("SET", "key", "first")])
+    assert await wire.receive(world.now + 1) == b"OK"
+    if fault == "freeze":
+        victim.pause()
+    else:
+        world.isolate(victim)
+    wire.send([("SET", "key", "abandoned")])
+    await asyncio.sleep(1.5)
+    if fault == "freeze":
+        wire.close()
+    leader = await world.leader([node for node in group if node is not victim])
+    assert await leader.call("SET", "key", "later") == b"OK"
+    victim.resume()
+    world.heal()
+    await world.until_healthy(group)
+    await world.write(victim)
+    assert await leader.call("GET", "key") == b"later"
+
+
 @pytest.mark.parametrize("first", [0, 6, 12])
+@pytest.mark.slow
 @scenario
 async def test_a_cluster_that_crashes_during_its_bootstrap_completes_it_later(
     world: World, first: int
@@ -147,6 +182,7 @@ async def test_a_cluster_that_crashes_during_its_bootstrap_completes_it_later(
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_followers_with_a_lower_size_limit_accept_a_large_write(world: World) -> None:
     """Nodes adopt a higher `command_bytes_max` one by one. A rejected entry would block all later writes."""

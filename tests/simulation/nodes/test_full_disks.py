@@ -16,8 +16,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
 
-pytestmark = pytest.mark.slow
-
 MB: Final = 1 << 20
 VALUE_BYTES: Final = MB // 4
 #: An idle node is low on disk space below 8 MB, full below 4 MB, and accepts no entries below 2 MB.
@@ -66,6 +64,7 @@ async def check_recovery(world: World, group: list[Machine], keys_count: int) ->
 
 
 @pytest.mark.parametrize(("command", "first"), [("FLUSHALL", 0), ("DEL", 1)], ids=["all", "followers"])
+@pytest.mark.slow
 @scenario
 async def test_writes_resume_after_data_is_deleted(world: World, command: str, first: int) -> None:
     leader, *_ = group = await bootstrap(world)
@@ -90,6 +89,7 @@ async def test_writes_resume_after_data_is_deleted(world: World, command: str, f
 
 
 @pytest.mark.parametrize("free_mb", [7, 3], ids=["low", "full"])
+@pytest.mark.slow
 @scenario
 async def test_a_leader_without_space_transfers_leadership_and_rejects_nothing(
     world: World, free_mb: int
@@ -103,6 +103,7 @@ async def test_a_leader_without_space_transfers_leadership_and_rejects_nothing(
 
 
 @pytest.mark.parametrize(("free_mb", "deletion_error"), [(7, ""), (3, "MISCONF")], ids=["low", "full"])
+@pytest.mark.slow
 @scenario
 async def test_low_disk_space_on_all_nodes_causes_no_leader_change(
     world: World, free_mb: int, deletion_error: str
@@ -121,6 +122,7 @@ async def test_low_disk_space_on_all_nodes_causes_no_leader_change(
 
 
 @pytest.mark.parametrize("first", [0, 1], ids=["all", "followers"])
+@pytest.mark.sampled
 @scenario
 async def test_a_value_that_would_fill_a_majority_is_rejected(world: World, first: int) -> None:
     leader, *_ = group = await bootstrap(world)
@@ -137,6 +139,7 @@ async def test_a_value_that_would_fill_a_majority_is_rejected(world: World, firs
 
 
 @pytest.mark.parametrize("cause", ["one value", "many values", "snapshot"])
+@pytest.mark.slow
 @scenario
 async def test_a_follower_without_space_stays_up_until_a_snapshot_fits(world: World, cause: str) -> None:
     leader, follower, _ = group = await bootstrap(world)
@@ -158,6 +161,7 @@ async def test_a_follower_without_space_stays_up_until_a_snapshot_fits(world: Wo
 
 
 @pytest.mark.parametrize("crash", ["", "before the deletion", "after the deletion"])
+@pytest.mark.slow
 @scenario
 async def test_a_follower_drops_its_stale_state_for_a_snapshot(world: World, crash: str) -> None:
     """If the leader crashes too, the third node needs the follower's vote, and must send it no entries."""
@@ -190,6 +194,7 @@ async def test_a_follower_drops_its_stale_state_for_a_snapshot(world: World, cra
     await check_recovery(world, group, count)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(world: World) -> None:
     leader, *_ = group = await bootstrap(world)

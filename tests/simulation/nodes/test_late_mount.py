@@ -10,7 +10,7 @@ from tests.simulation.nodes.world import World, scenario
 from tests.unit.engine.offline.closed_node import fingerprint
 from tests.unit.engine.storage.late_mount import MOVED
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_linux("macOS only checks the path")]
+pytestmark = pytest.mark.needs_linux("macOS only checks the path")
 
 
 async def check_exit(world: World, machine: Machine) -> None:
@@ -30,6 +30,7 @@ async def mount_and_check_exit(world: World, machine: Machine, volume: Disk) -> 
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.sampled
 @scenario
 async def test_a_restart_after_a_late_mount_keeps_the_data(world: World, names: str) -> None:
     group = await world.bootstrap(names)
@@ -47,6 +48,7 @@ async def test_a_restart_after_a_late_mount_keeps_the_data(world: World, names: 
     await world.write(group[0])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_waits_to_join_exits(world: World) -> None:
     (machine,) = world.start("a", "abc")
@@ -54,6 +56,7 @@ async def test_a_node_that_waits_to_join_exits(world: World) -> None:
     await mount_and_check_exit(world, machine, world.new_disk())
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_waits_for_a_rejoin_exits(world: World) -> None:
     _, victim, _ = await world.bootstrap()
@@ -66,6 +69,7 @@ async def test_a_node_that_waits_for_a_rejoin_exits(world: World) -> None:
 
 
 @pytest.mark.parametrize("file", ["LOCK", "NEXT_IDENTITY", "manifest", "STATE"])
+@pytest.mark.slow
 @scenario
 async def test_no_step_of_a_rejoin_reaches_the_volume(world: World, file: str) -> None:
     """The mount happens at startup, at the admission, or while a snapshot is received or installed."""

@@ -9,8 +9,6 @@ import pytest
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 #: Each fault, and the seconds in which it must move leadership away from one node.
 FAULTS = {
     "stalled disk": (lambda machine: machine.disk.hang("sync"), 4),
@@ -28,6 +26,7 @@ async def keep_writing(machine: Machine, seconds: int) -> None:
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["leader", "all"])
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.slow
 @scenario
 async def test_only_a_fault_of_the_leader_alone_moves_leadership(
     world: World, fault: str, is_shared: bool
@@ -49,6 +48,7 @@ async def test_only_a_fault_of_the_leader_alone_moves_leadership(
     assert world.logged("clock_skew") + world.logged("time_ahead") + world.logged("clock_fault") == []
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World) -> None:
     """Nothing commits, because one follower needs a snapshot that the leader can't make."""
@@ -68,6 +68,7 @@ async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.slow
 @scenario
 async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
     world: World, is_shared: bool
@@ -83,6 +84,7 @@ async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
     assert len(world.logged("disk_slow")) == (0 if is_shared else 1)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_shared_slowdown_that_ends_last_at_the_leader_changes_no_leader(world: World) -> None:
     leader, *followers = group = await world.bootstrap()

@@ -12,9 +12,8 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.steps import fields, fill, until_logged, until_status_says
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 @scenario
 async def test_members_are_added_replaced_and_removed_from_the_command_line(world: World) -> None:
     """Any member accepts the commands. Repeating a completed change has no effect."""
@@ -41,6 +40,7 @@ async def test_members_are_added_replaced_and_removed_from_the_command_line(worl
     assert result.stdout == "node 5 is the leader\n"
 
 
+@pytest.mark.slow
 @scenario
 async def test_meet_and_forget_change_the_members(world: World) -> None:
     (a,) = await world.bootstrap("a", standalone_port=0)
@@ -57,6 +57,7 @@ async def test_meet_and_forget_change_the_members(world: World) -> None:
     assert str(refusal) == "ERR the node at this address is a member of another cluster"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(world: World) -> None:
     """One removed node is the leader. The other is down, so it is not notified of its removal."""
@@ -94,6 +95,7 @@ async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(w
     await world.check_equal(five)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
     """Thesis §4. The learner keeps its id after a restart, and the voter detects its removal."""
@@ -113,6 +115,7 @@ async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
     assert leader.is_leader
 
 
+@pytest.mark.slow
 @scenario
 async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -> None:
     """One node is down during its removal, and is later notified by the only remaining member."""
@@ -136,6 +139,7 @@ async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_cluster_grows_from_one_node_and_later_members_reach_one_that_has_moved(world: World) -> None:
     (a,) = await world.bootstrap("a")
@@ -160,6 +164,7 @@ async def test_a_cluster_grows_from_one_node_and_later_members_reach_one_that_ha
     await world.check_equal([a, b, c])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_with_the_client_address_of_a_member_says_why_it_waits(world: World) -> None:
     await world.bootstrap("ab")
@@ -167,6 +172,7 @@ async def test_a_node_with_the_client_address_of_a_member_says_why_it_waits(worl
     await until_logged(world, non_member, "a:7001 is already the address of node 1")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_waiting_node_reports_its_reason_only_to_authenticated_clients(world: World) -> None:
     """Other commands close the connection, so that clients try another node."""
@@ -186,6 +192,7 @@ async def test_a_waiting_node_reports_its_reason_only_to_authenticated_clients(w
     assert await answer(b"GET key\r\n") == b""
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World) -> None:
     """`tests/simulation/test_drain.py` has the races."""
@@ -205,6 +212,7 @@ async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World
     await asyncio.gather(world.cli("drain", node=first), world.cli("drain", node=third))
 
 
+@pytest.mark.slow
 @scenario
 async def test_zones_of_all_nodes_are_reported_to_clients_and_in_the_status(world: World) -> None:
     """Zones appear in the same places as in Valkey 9.1."""

@@ -20,8 +20,6 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machin
 from tests.simulation.nodes.shards import Command, get_all, routed, shard
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 #: Enough for eight parts.
 ELEMENTS = [b"%d" % number for number in range(8000)]
 LARGE_LIST = ("RPUSH", "list", *ELEMENTS)
@@ -99,6 +97,7 @@ async def test_writes_and_expiry_continue_during_a_merge_and_after_its_terminal_
 
 
 @pytest.mark.parametrize("fault", ["eviction", "expiry", "failover"])
+@pytest.mark.slow
 @scenario
 async def test_a_key_is_complete_after_a_fault_between_its_parts(world: World, fault: str) -> None:
     leader, follower, _ = await world.bootstrap("abc")
@@ -119,6 +118,7 @@ async def test_a_key_is_complete_after_a_fault_between_its_parts(world: World, f
 
 
 @pytest.mark.parametrize("number", [1, 4, 8])
+@pytest.mark.sampled
 @scenario
 async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, number: int) -> None:
     (node,) = await world.bootstrap("a")
@@ -133,6 +133,7 @@ async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, numbe
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == (ELEMENTS, 1)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -143,6 +144,7 @@ async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> No
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == ([b"new"], 1)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -152,6 +154,7 @@ async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) ->
     assert (await popping, await node.call("PEXPIRETIME", "list")) == ([b"list", ELEMENTS[-1]], LATE_MS)
 
 
+@pytest.mark.slow
 @scenario
 async def test_expired_fields_are_left_out_and_replace_nothing(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -171,6 +174,7 @@ async def test_expired_fields_are_left_out_and_replace_nothing(world: World) -> 
     assert (await node.call("MGET", "all", "small"), await node.call("DBSIZE")) == ([b"new", b"new"], 3)
 
 
+@pytest.mark.slow
 @scenario
 async def test_keys_come_back_into_a_full_cache(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -182,6 +186,7 @@ async def test_keys_come_back_into_a_full_cache(world: World) -> None:
 
 
 @pytest.mark.parametrize(("policy", "advice"), [("noeviction", "OOM"), ("volatile-lru", "Raise maxmemory")])
+@pytest.mark.slow
 @scenario
 async def test_a_key_that_exceeds_maxmemory_leaves_nothing_behind(
     world: World, policy: str, advice: str
@@ -196,6 +201,7 @@ async def test_a_key_that_exceeds_maxmemory_leaves_nothing_behind(
     assert (await node.call("INCR", "list"), await node.call("DBSIZE")) == (2, 1)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_missing_permission_leaves_the_old_value(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -215,6 +221,7 @@ async def test_a_missing_permission_leaves_the_old_value(world: World) -> None:
     )
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_key_that_turns_out_to_be_unsupported_keeps_its_old_value(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -226,6 +233,7 @@ async def test_a_key_that_turns_out_to_be_unsupported_keeps_its_old_value(world:
     assert (await node.call("GET", "wide"), await node.call("XLEN", "fits")) == (b"old", 1)
 
 
+@pytest.mark.slow
 @scenario
 async def test_keys_follow_slots_that_migrate_during_the_merge(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -247,6 +255,7 @@ async def test_keys_follow_slots_that_migrate_during_the_merge(
     assert await temporary_keys(first) == await temporary_keys(second) == []
 
 
+@pytest.mark.slow
 @scenario
 async def test_another_cluster_at_a_known_address_gets_no_keys(world: World) -> None:
     leader, follower, _ = await world.bootstrap("abc")
@@ -261,6 +270,7 @@ async def test_another_cluster_at_a_known_address_gets_no_keys(world: World) -> 
     assert set(await follower.call("KEYS", "*")) == {b"list", *map(str.encode, STRINGS)}
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_merge_outlives_a_removed_shard(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     (source,) = await world.bootstrap("s")

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raftkv.engine.storage.errors import RestartNeeded
 from raftkv.server.main import advice_on
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
-
-pytestmark = pytest.mark.slow
 
 
 async def failure_at_start(world: World, node: Machine) -> str:

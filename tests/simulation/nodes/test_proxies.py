@@ -11,8 +11,6 @@ from raftkv.engine.transport.link import Link
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 
 async def start_watchdog(world: World, node: Machine) -> tuple[BusySender, list[Link]]:
     """Connect to the peers as the watchdog of `node`, from the test's host."""
@@ -25,6 +23,7 @@ async def start_watchdog(world: World, node: Machine) -> tuple[BusySender, list[
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+@pytest.mark.slow
 @scenario
 async def test_a_dead_member_is_replaced(world: World, position: int) -> None:
     group = await world.bootstrap()
@@ -50,6 +49,7 @@ async def test_the_cluster_recovers_if_all_links_go_silent(world: World) -> None
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+@pytest.mark.slow
 @scenario
 async def test_a_long_command_closes_no_link(world: World, position: int) -> None:
     """This covers the links to the busy node, its own links, and those of another node's watchdog."""
@@ -69,6 +69,7 @@ async def test_a_long_command_closes_no_link(world: World, position: int) -> Non
     assert [link.conn_errors for link in links] == [0, 0]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_watchdog_redials_its_silent_links(world: World) -> None:
     leader, *_ = await world.bootstrap(busy_ms_max=5000)

@@ -16,8 +16,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import NoAnswer
 
-pytestmark = pytest.mark.slow
-
 
 async def bootstrapped(world: World, names: str = "abc", **settings: Any) -> list[Machine]:
     """Return a cluster whose states have a table, the leader first."""
@@ -53,6 +51,7 @@ async def check_recovery(world: World, group: list[Machine], ids: set[int]) -> N
 
 @pytest.mark.parametrize("names", ["a", "abc"])
 @pytest.mark.parametrize(("seconds", "phase"), [(2, "running"), (30, "starting")])
+@pytest.mark.slow
 @scenario
 async def test_all_nodes_resume_after_read_errors(world: World, names: str, phase: str, seconds: int) -> None:
     group = await bootstrapped(world, names)
@@ -69,6 +68,7 @@ async def test_all_nodes_resume_after_read_errors(world: World, names: str, phas
 
 
 @pytest.mark.parametrize("name", ["log", "IDENTITY"])
+@pytest.mark.sampled
 @scenario
 async def test_a_node_keeps_its_id_after_brief_read_errors(world: World, name: str) -> None:
     _, victim, _ = group = await bootstrapped(world)
@@ -80,6 +80,7 @@ async def test_a_node_keeps_its_id_after_brief_read_errors(world: World, name: s
     await check_recovery(world, group, {1, 2, 3})
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_whose_log_returns_during_its_admission_keeps_its_id(world: World) -> None:
     leader, victim, other = group = await bootstrapped(world)
@@ -94,6 +95,7 @@ async def test_a_node_whose_log_returns_during_its_admission_keeps_its_id(world:
 
 
 @pytest.mark.parametrize("is_lasting", [False, True])
+@pytest.mark.slow
 @scenario
 async def test_a_leader_that_cannot_read_its_log_verifies_it(world: World, is_lasting: bool) -> None:
     """If reads fail again soon after the verification, the node is replaced."""
@@ -115,6 +117,7 @@ async def test_a_leader_that_cannot_read_its_log_verifies_it(world: World, is_la
 
 
 @pytest.mark.parametrize("pattern", ["log/*.log", "log/SYNCED", "FORMAT", "IDENTITY", "MEMBERS", "COMMITTED"])
+@pytest.mark.slow
 @scenario
 async def test_a_bad_sector_outside_the_state_leads_to_a_new_id(world: World, pattern: str) -> None:
     leader, victim, other = group = await bootstrapped(world)
@@ -125,6 +128,7 @@ async def test_a_bad_sector_outside_the_state_leads_to_a_new_id(world: World, pa
     assert victim.failures == []
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_with_a_bad_sector_in_its_state_votes_until_it_gets_a_snapshot(world: World) -> None:
     leader, victim, other = group = await bootstrapped(world)
@@ -140,6 +144,7 @@ async def test_a_node_with_a_bad_sector_in_its_state_votes_until_it_gets_a_snaps
     assert victim.failures == []
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_single_node_retries_a_bad_sector_with_backoff(world: World) -> None:
     (node,) = await bootstrapped(world, "a")
@@ -154,6 +159,7 @@ async def test_a_single_node_retries_a_bad_sector_with_backoff(world: World) -> 
     assert len(node.failures) == 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_state_that_fails_again_after_its_verification_is_replaced(world: World) -> None:
     _, victim, _ = group = await bootstrapped(world)
@@ -163,6 +169,7 @@ async def test_a_state_that_fails_again_after_its_verification_is_replaced(world
     assert len(world.logged("verified", on=victim)) == 1, "it restarts in a loop"
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_resumed_state_catches_up_from_the_entries_that_its_placeholder_stored(world: World) -> None:
     leader, victim, other = await bootstrapped(world)
@@ -182,6 +189,7 @@ async def test_a_resumed_state_catches_up_from_the_entries_that_its_placeholder_
     assert not world.logged("snapshot_installed", on=victim)
 
 
+@pytest.mark.slow
 @scenario
 async def test_verification_does_not_clear_a_digest_mismatch(world: World) -> None:
     _, victim, _ = group = await bootstrapped(world)
@@ -196,6 +204,7 @@ async def test_verification_does_not_clear_a_digest_mismatch(world: World) -> No
     assert world.logged("state_resynced", on=victim)
 
 
+@pytest.mark.slow
 @scenario
 async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world: World) -> None:
     leader, victim, _ = group = await bootstrapped(world)
@@ -215,6 +224,7 @@ async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world
 
 
 @pytest.mark.parametrize("step", ["starts", "joined cluster", "offering snapshot", "received snapshot"])
+@pytest.mark.slow
 @scenario
 async def test_a_joining_node_survives_read_errors(world: World, step: str) -> None:
     leader, victim, other = group = await bootstrapped(world)
@@ -228,6 +238,7 @@ async def test_a_joining_node_survives_read_errors(world: World, step: str) -> N
     await check_recovery(world, group, {leader.id, other.id, 4})
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
     intact, *others = group = await bootstrapped(world)
@@ -243,6 +254,7 @@ async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
     await check_recovery(world, group, {1, 2, 3})
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: World) -> None:
     """With a stale membership, the node would compute the wrong quorum."""
@@ -269,6 +281,7 @@ async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: 
     assert victim.membership == leader.membership
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_verification_that_cannot_run_does_not_report_corruption(world: World) -> None:
     (node,) = group = await bootstrapped(world, "a")
@@ -288,6 +301,7 @@ async def test_a_verification_that_cannot_run_does_not_report_corruption(world: 
     await check_recovery(world, group, {1})
 
 
+@pytest.mark.slow
 @scenario
 async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World) -> None:
     """A read fails during the leadership transfer. One follower is already retrying its files."""
@@ -312,6 +326,7 @@ async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World
     await check_recovery(world, group, {1, 2, 3})
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_waits_to_join_survives_read_errors(world: World) -> None:
     """The node is admitted while reads are still failing."""

@@ -11,8 +11,6 @@ from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
 from tests.unit.engine.storage.states import flip_bit, largest_table
 
-pytestmark = pytest.mark.slow
-
 RESYNCED = "resynced the corrupt state"
 NO_MAJORITY = "start a majority of the voters"
 
@@ -26,6 +24,7 @@ def restart_with_corrupt_state(node: Machine, **settings: object) -> None:
 # -- a corrupt state --
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_leader_resyncs_without_a_supervisor(world: World) -> None:
     leader, other, _ = group = await world.bootstrap()
@@ -40,6 +39,7 @@ async def test_a_leader_resyncs_without_a_supervisor(world: World) -> None:
     await world.cli("check", leader.data_dir)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_backup_of_a_corrupt_node_comes_from_another_one(world: World) -> None:
     _, node, _ = group = await world.bootstrap()
@@ -50,6 +50,7 @@ async def test_the_backup_of_a_corrupt_node_comes_from_another_one(world: World)
     await until_logged(world, node, RESYNCED)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_corrupt_node_accepts_stored_passwords_and_rejects_unauthenticated_clients(
     world: World,
@@ -72,6 +73,7 @@ async def test_a_corrupt_node_accepts_stored_passwords_and_rejects_unauthenticat
     assert await node.call("AUTH", "secret") == b"OK"
 
 
+@pytest.mark.slow
 @scenario
 async def test_corruption_is_reported_even_to_a_user_unknown_to_the_corrupt_node(world: World) -> None:
     leader, node, _ = group = await world.bootstrap(snapshot_rate_bytes_max="256kb")
@@ -87,6 +89,7 @@ async def test_corruption_is_reported_even_to_a_user_unknown_to_the_corrupt_node
 
 
 @pytest.mark.parametrize("settings", [{}, {"shard": 1}], ids=["after-init", "with-setting"])
+@pytest.mark.slow
 @scenario
 async def test_a_corrupt_node_of_a_shard_misleads_no_cluster_client(
     world: World, settings: dict[str, int]
@@ -118,6 +121,7 @@ async def test_a_corrupt_node_of_a_shard_misleads_no_cluster_client(
     assert node.server.is_corrupt
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_corrupt_node_is_not_offered_as_a_replica(world: World) -> None:
     settings = {"standalone_port": 6379, "sentinel_port": 26379, "report_replicas": True}
@@ -150,6 +154,7 @@ async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: Wo
 # -- a corrupt or lost log --
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_with_a_corrupt_log_waits_for_a_quorum_and_replaces_itself(world: World) -> None:
     victim, absent, _ = group = await world.bootstrap()
@@ -178,6 +183,7 @@ async def test_a_node_with_a_corrupt_log_waits_for_a_quorum_and_replaces_itself(
     await world.cli("check", victim.data_dir)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_status_explains_a_wiped_node_that_waits_for_a_quorum(world: World) -> None:
     leader, wiped, other = group = await world.bootstrap(standalone_port=0, request_timeout_ms=1000)
@@ -196,6 +202,7 @@ async def test_the_status_explains_a_wiped_node_that_waits_for_a_quorum(world: W
     assert wiped.id == 4
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_directory_of_another_node_id_is_rejected(world: World) -> None:
     await world.bootstrap("ab")
@@ -209,6 +216,7 @@ async def test_the_directory_of_another_node_id_is_rejected(world: World) -> Non
     assert "node 2" in last_line
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_survivor_of_a_quorum_loss_continues_alone(world: World) -> None:
     """The survivor keeps its data, accepts writes and new nodes, and rejects a lost node that returns."""

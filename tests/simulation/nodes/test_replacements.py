@@ -15,14 +15,13 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
 
-pytestmark = pytest.mark.slow
-
 
 def replaced_ids(node: Machine) -> list[int]:
     page = render_metrics(node.server.probe, None)
     return [*map(int, re.findall(rb'raftkv_member_replaced_timestamp_seconds{member="(\d+)"} [1-9]', page))]
 
 
+@pytest.mark.slow
 @scenario
 async def test_all_nodes_report_each_automatic_replacement(world: World) -> None:
     leader, victim, _ = group = await world.bootstrap()
@@ -49,6 +48,7 @@ async def test_all_nodes_report_each_automatic_replacement(world: World) -> None
     assert replaced_ids(leader) == [6]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(world: World) -> None:
     world.password = "leaked"
@@ -82,6 +82,7 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
     assert not await error_after_restart("fresh")
 
 
+@pytest.mark.slow
 @scenario
 async def test_status_shows_the_progress_of_a_node_without_the_current_password(world: World) -> None:
     world.password = "leaked"
@@ -99,6 +100,7 @@ async def test_status_shows_the_progress_of_a_node_without_the_current_password(
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+@pytest.mark.slow
 @scenario
 async def test_a_clone_next_to_its_original_changes_nothing(world: World, position: int) -> None:
     leader, _, peer = group = await world.bootstrap()
@@ -128,6 +130,7 @@ async def start_rejected_copy(world: World, original: Machine, peers: list[Machi
     return copy
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_rejected_process_does_not_wait_for_a_peer_that_was_replaced(world: World) -> None:
     leader, original, replaced = group = await world.bootstrap()
@@ -141,6 +144,7 @@ async def test_a_rejected_process_does_not_wait_for_a_peer_that_was_replaced(wor
     await world.until_healthy([leader, copy, replaced])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_rejected_process_bootstraps_no_second_quorum_in_a_partition(world: World) -> None:
     leader, original, peer = group = await world.bootstrap()

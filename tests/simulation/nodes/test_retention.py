@@ -15,8 +15,6 @@ from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 MB: Final = 1 << 20
 VALUE_BYTES: Final = MB // 8
 
@@ -43,6 +41,7 @@ async def bootstrap_with_absent_follower(world: World) -> list[Machine]:
     return group
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_log_is_retained_through_restarts_and_a_leader_change(world: World) -> None:
     leader, follower, absent = group = await bootstrap_with_absent_follower(world)
@@ -60,6 +59,7 @@ async def test_the_log_is_retained_through_restarts_and_a_leader_change(world: W
     await until_logs_are_freed(world, group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_removing_the_absent_member_frees_the_log(world: World) -> None:
     leader, follower, absent = await bootstrap_with_absent_follower(world)
@@ -67,6 +67,7 @@ async def test_removing_the_absent_member_frees_the_log(world: World) -> None:
     await until_logs_are_freed(world, [leader, follower])
 
 
+@pytest.mark.slow
 @scenario
 async def test_disks_that_fill_up_simultaneously_free_the_log_and_reject_no_write(world: World) -> None:
     *running, absent = group = await bootstrap_with_absent_follower(world)
@@ -80,6 +81,7 @@ async def test_disks_that_fill_up_simultaneously_free_the_log_and_reject_no_writ
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) -> None:
     """The leader detects the corruption when the follower returns. The other node's log is used instead."""
@@ -97,6 +99,7 @@ async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) 
     assert world.logged("snapshot_installed", on=absent) == []
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
     world: World, monkeypatch: pytest.MonkeyPatch

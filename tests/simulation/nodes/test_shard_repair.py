@@ -16,8 +16,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.shards import get_all, is_sending, listed, routed, set_all, shard, until_listed
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 KEYS = [f"key{number}" for number in range(300)]
 SLOTS = {key: slot_of(key.encode()) for key in KEYS}
 OLD = dict.fromkeys(KEYS, b"old")
@@ -55,6 +53,7 @@ async def start(world: World, node: Machine, **settings: Any) -> None:
     await world.leader([node])
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_backup_taken_during_slot_migration_restores_alongside_the_original(world: World) -> None:
     first, second = await two_shards(world)
@@ -107,6 +106,7 @@ async def test_a_backup_taken_during_slot_migration_restores_alongside_the_origi
     assert await listed(world, first, "nodes") == [[first.address], [second.address]]
 
 
+@pytest.mark.slow
 @scenario
 async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(world: World) -> None:
     first, second = await two_shards(world)
@@ -154,6 +154,7 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
     }
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_repair_names_a_rejected_password_and_outlasts_the_copy_of_the_users(world: World) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")

@@ -28,8 +28,6 @@ from tests.simulation.nodes.world import World, scenario
 from tests.support.effort import by_effort
 from tests.support.wire import ANSWER_SECONDS_MAX
 
-pytestmark = pytest.mark.slow
-
 VALUES = {f"key{number}": b"%d" % number for number in range(300)}
 _MANY = [f"element{number}" for number in range(by_effort(ci=2000, release=20_000))]
 #: By key: the request that makes it under the name `old`.
@@ -55,6 +53,7 @@ async def check_replicas(world: World, *groups: list[Machine]) -> None:
         await world.cli("check", node.data_dir, on=node)
 
 
+@pytest.mark.slow
 @scenario
 async def test_counters_are_exact_while_slots_migrate_and_leaders_crash(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -107,6 +106,7 @@ async def test_counters_are_exact_while_slots_migrate_and_leaders_crash(
     await check_replicas(world, first, second)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: World) -> None:
     leader, follower, single = first = await world.bootstrap()
@@ -169,6 +169,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
     await check_replicas(world, first, second)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) -> None:
     (first,) = await world.bootstrap("a")
@@ -177,6 +178,7 @@ async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) 
     assert "run `raftkv shard init` there" in lines[0].text
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world: World) -> None:
     (first,) = await world.bootstrap("a")
@@ -198,6 +200,7 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
     await shard(world, first, "move", "5-1", "--to", 2, code=2)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_migration_takes_slots_from_several_shards_once(world: World) -> None:
     (first,), _, _ = await world.bootstrap_shards("a", "b", "c")
@@ -214,6 +217,7 @@ async def test_a_migration_takes_slots_from_several_shards_once(world: World) ->
     assert await get_all(world, first, list(VALUES)) == VALUES
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(world: World) -> None:
     (first,), (second,), _, (fourth,) = await world.bootstrap_shards("a", "b", "c", "d")
@@ -260,6 +264,7 @@ async def status(world: World, node: Machine, *, code: int) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @scenario
 async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world: World) -> None:
     (first, _), (leader, survivor) = await world.bootstrap_shards("ab", "cd")
@@ -296,6 +301,7 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
     assert "shard 2, serving slots 8192-16383" in checked.stdout
 
 
+@pytest.mark.slow
 @scenario
 async def test_status_says_that_shard_1_waits_for_init(world: World) -> None:
     node = await world.leader(world.start("a", shard=1, standalone_port=0))
@@ -305,6 +311,7 @@ async def test_status_says_that_shard_1_waits_for_init(world: World) -> None:
     )
 
 
+@pytest.mark.slow
 @scenario
 async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
     (node,) = world.start("b", shard=2, first_shard=world.add("a", "a").address, standalone_port=0)
@@ -314,6 +321,7 @@ async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
     )
 
 
+@pytest.mark.slow
 @scenario
 async def test_cloned_shards_leave_their_running_originals_alone(world: World) -> None:
     (a,), (b,) = await world.bootstrap_shards("a", "b")

@@ -41,7 +41,7 @@ async def count_until_closed(
     [("a", 0, 0.02), ("abc", 0, 0.02), ("abc", 1, 0.02), ("a", 0, 1.5), ("abc", 0, 0.6), ("abc", 1, 0.6)],
     ids=["single", "leader", "follower", "slow single", "slow leader", "slow follower"],
 )
-@pytest.mark.slow
+@pytest.mark.sampled
 @scenario
 async def test_every_executed_write_is_answered(
     world: World, names: str, position: int, sync_seconds: float

@@ -10,10 +10,9 @@ import pytest
 from tests.simulation.nodes.invariants import Invariants
 from tests.simulation.nodes.world import World, scenario, simulate
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(("fault", "value"), [("kill", b"unsynced"), ("crash", b"synced")])
+@pytest.mark.slow
 @scenario
 async def test_only_a_crash_loses_unsynced_entries(world: World, fault: str, value: bytes) -> None:
     (node,) = await world.bootstrap("a")
@@ -31,6 +30,7 @@ async def test_only_a_crash_loses_unsynced_entries(world: World, fault: str, val
     assert await node.call("GET", "key") == value
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_crash_can_come_between_writing_and_renaming_a_file(world: World) -> None:
     (node,) = world.start("a")
@@ -52,6 +52,7 @@ async def test_the_supervisor_restarts_a_node_whose_fsync_failed(world: World) -
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_paused_leader_is_replaced_but_a_briefly_starved_one_is_not(world: World) -> None:
     leader, *others = group = await world.bootstrap()
@@ -65,6 +66,7 @@ async def test_a_paused_leader_is_replaced_but_a_briefly_starved_one_is_not(worl
     await world.until_healthy(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_wiped_node_gets_a_snapshot(world: World) -> None:
     leader, victim, other = group = await world.bootstrap()
@@ -78,6 +80,7 @@ async def test_a_wiped_node_gets_a_snapshot(world: World) -> None:
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")
@@ -88,6 +91,7 @@ async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -
     assert result.stderr == "raftkv: a:7001 is unreachable: Connection refused\n"
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_watchdog_kills_a_node_whose_write_hangs(world: World) -> None:
     leader, victim, _ = group = await world.bootstrap(loop_stall_ms=1000)
@@ -99,6 +103,7 @@ async def test_the_watchdog_kills_a_node_whose_write_hangs(world: World) -> None
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 def test_drift_beyond_the_documented_bound_breaks_an_invariant() -> None:
     async def play(world: World) -> None:
         leader, *others = group = await world.bootstrap()

@@ -8,8 +8,6 @@ from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.steps import fill, until_status_says
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 
 async def leave_one_behind(world: World, rate: str = "1mb") -> list[Machine]:
     """Return the leader, a follower, and a stopped follower that needs a snapshot of three 1 MB keys."""
@@ -19,6 +17,7 @@ async def leave_one_behind(world: World, rate: str = "1mb") -> list[Machine]:
     return group
 
 
+@pytest.mark.slow
 @scenario
 async def test_one_snapshot_is_enough_despite_further_writes_and_a_crash(world: World) -> None:
     """The leader keeps the entries written during the transfer, although they exceed the usual tail."""
@@ -39,6 +38,7 @@ async def test_one_snapshot_is_enough_despite_further_writes_and_a_crash(world: 
     assert len(world.logged("snapshot_offered")) == 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_transfer_survives_crashes_of_either_end(world: World) -> None:
     leader, _, absent = group = await leave_one_behind(world)
@@ -51,6 +51,7 @@ async def test_a_transfer_survives_crashes_of_either_end(world: World) -> None:
     assert await absent.call("DBSIZE") == 3
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(world: World) -> None:
     """The map would list only this node, so a cluster client would drop the other nodes and stall."""

@@ -11,8 +11,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import corrupt_and_read, fill, until_status_says
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 
 async def summary_at(world: World, node: Machine, hidden: list[Machine], *options: str, code: int = 0) -> str:
     """Return the status line on a host that cannot reach the nodes `hidden`. Each must get a warning."""
@@ -24,6 +22,7 @@ async def summary_at(world: World, node: Machine, hidden: list[Machine], *option
     return done.stdout.splitlines()[0]
 
 
+@pytest.mark.slow
 @scenario
 async def test_any_one_node_shows_the_health_of_the_cluster(world: World) -> None:
     leader, follower, other = group = await world.bootstrap()
@@ -39,6 +38,7 @@ async def test_any_one_node_shows_the_health_of_the_cluster(world: World) -> Non
     assert summary == "Unavailable: no quorum, 1/3 voters up"
 
 
+@pytest.mark.slow
 @scenario
 async def test_writes_during_a_connection_timeout_are_not_lag(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -52,6 +52,7 @@ async def test_writes_during_a_connection_timeout_are_not_lag(
     assert summary.result().startswith("Healthy")
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_partitioned_node_does_not_hide_the_quorum_of_the_others(world: World) -> None:
     leader, _, isolated = await world.bootstrap()
@@ -61,6 +62,7 @@ async def test_a_partitioned_node_does_not_hide_the_quorum_of_the_others(world: 
     assert summary == "Degraded: 3/3 voters up, cannot tolerate any failures"
 
 
+@pytest.mark.slow
 @scenario
 async def test_one_node_shows_the_health_of_all_shards(world: World) -> None:
     (leader, follower), second = await world.bootstrap_shards("ab", "cd")
@@ -70,6 +72,7 @@ async def test_one_node_shows_the_health_of_all_shards(world: World) -> None:
         assert summary == "Healthy: 2/2 shards up, cannot tolerate any node failures"
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_error_of_a_given_address_is_printed_even_if_it_is_no_member(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -78,6 +81,7 @@ async def test_the_error_of_a_given_address_is_printed_even_if_it_is_no_member(w
     assert summary == "Healthy: 1/1 voters up, cannot tolerate any failures"
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_shards_are_listed_by_an_intact_node_that_is_reachable(world: World) -> None:
     (group,) = await world.bootstrap_shards("abc", snapshot_rate_bytes_max="256kb")

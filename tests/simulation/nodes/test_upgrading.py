@@ -17,8 +17,6 @@ from tests.simulation.nodes.world import World, scenario
 from tests.support.releases import NEWER_RELEASE, NEWER_VERSION, OLDER_VERSION, command_table
 from tests.support.wire import error_prefix
 
-pytestmark = pytest.mark.slow
-
 
 class Releases(Mapping[int, str]):
     """Replaces `version.RELEASES`, with the content that the calling machine's release has."""
@@ -87,6 +85,7 @@ async def try_new_features(group: Sequence[Machine]) -> set[bool]:
 
 
 @pytest.mark.parametrize("is_leader_first", [False, True])
+@pytest.mark.slow
 @scenario
 async def test_the_cluster_version_increases_with_the_last_upgraded_node(
     world: World, releases: Releases, is_leader_first: bool
@@ -118,6 +117,7 @@ async def test_the_cluster_version_increases_with_the_last_upgraded_node(
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_joining_nodes(
     world: World, releases: Releases

@@ -10,8 +10,6 @@ from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import until_status_says
 from tests.simulation.nodes.world import World, scenario
 
-pytestmark = pytest.mark.slow
-
 DAY = 86_400
 
 
@@ -38,6 +36,7 @@ async def test_a_wrong_clock_of_the_leader_is_reported_and_has_no_effect(world: 
     assert await leader.call("GET", "session") == b"v"
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_time_can_be_set_back_after_all_clocks_were_ahead(world: World) -> None:
     async def has_expired() -> bool:
