@@ -151,11 +151,12 @@ async def test_an_abandoned_write_does_not_overwrite_a_later_one(
         world.isolate(victim)
     wire.send([("SET", "key", "abandoned")])
     await asyncio.sleep(1.5)
-    if fault == "freeze":
-        wire.close()
     leader = await world.leader([node for node in group if node is not victim])
     assert await leader.call("SET", "key", "later") == b"OK"
-    victim.resume()
+    if fault == "freeze":
+        victim.resume()
+        await asyncio.sleep(0.05)  # the close arrives after the request, as it can behind a proxy
+        wire.close()
     world.heal()
     await world.until_healthy(group)
     await world.write(victim)
