@@ -2,7 +2,7 @@
 
 It contains:
 
-    cluster.json   the nodes, shards and cluster ports, and the optional ports that the user chose
+    cluster.json   the nodes, shards and ports
     slots.spread   with --shards: created once the slots have been distributed
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
@@ -66,14 +66,14 @@ class ClusterShape:
     #: 0 if it has not been chosen yet.
     port: int
     #: Node 1's optional ports that the user chose, keyed like `OPTIONAL_PORTS`. 0 disables a port.
-    optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
+    chosen_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
     #: The highest shard number, or 0 if unsharded. Shard 1 has the first nodes, and so on.
     shards: int = 0
     #: The shards that `raftkv shard remove` has removed. Their nodes don't run.
     removed: frozenset[int] = frozenset()
     #: True if the cluster was created without shards. Only `raftkv shard init` turns it into shard 1.
     began_unsharded: bool = False
-    #: Node 1's other optional ports, which are assigned at every start. A port in neither map is disabled.
+    #: Node 1's other optional ports, which move if they are in use. A port in neither map is disabled.
     assigned_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     def groups(self) -> dict[int, tuple[Member, ...]]:
@@ -100,7 +100,7 @@ class ClusterShape:
 
     def port_of(self, key: str, node_id: int) -> int:
         """Return a node's value for the port setting `key`, such as "http_port", or 0 if it is disabled."""
-        first = self.optional_ports.get(key, self.assigned_ports.get(key, 0))
+        first = self.chosen_ports.get(key, self.assigned_ports.get(key, 0))
         return first + node_id - 1 if first and node_id <= self.last_node_with(key) else 0
 
     def ports(self) -> list[NeededPort]:
@@ -134,7 +134,8 @@ def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
     return replace(
         wanted,
         port=wanted.port or saved.port,
-        optional_ports={**saved.optional_ports, **wanted.optional_ports},
+        chosen_ports={**saved.chosen_ports, **wanted.chosen_ports},
+        assigned_ports=saved.assigned_ports,
         shards=max(wanted.shards, saved.shards) if has_all_shards else wanted.shards,
         removed=saved.removed,
         began_unsharded=saved.began_unsharded or not saved.shards,
@@ -187,7 +188,7 @@ class ClusterDir:
         unfinished = self.path / _UNFINISHED_FILE
         shape = self.shape
         stored: dict[str, object] = {"format": _FORMAT, "nodes": shape.nodes, "port": shape.port}
-        stored.update(shape.optional_ports)
+        stored.update(shape.chosen_ports, assigned_ports=shape.assigned_ports)
         if shape.shards:
             stored |= {
                 "shards": shape.shards,
@@ -317,10 +318,12 @@ def _read_cluster_file(path: Path) -> ClusterShape:
         stored = json.loads(data)
         if stored["format"] > _FORMAT:
             raise ConfigError(f"{path} has format {stored['format']}, but this raftkv supports {_FORMAT}")
+        assigned = stored.get("assigned_ports", {})
         return ClusterShape(
             nodes=int(stored["nodes"]),
             port=int(stored["port"]),
-            optional_ports={key: int(stored[key]) for key in OPTIONAL_PORTS if key in stored},
+            chosen_ports={key: int(stored[key]) for key in OPTIONAL_PORTS if key in stored},
+            assigned_ports={key: int(assigned[key]) for key in OPTIONAL_PORTS if key in assigned},
             shards=int(stored.get("shards", 0)),
             removed=frozenset(map(int, stored.get("removed", ()))),
             began_unsharded=bool(stored.get("began_unsharded")),

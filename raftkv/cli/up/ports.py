@@ -1,6 +1,7 @@
 """Chooses the default ports of `raftkv up`, and checks that the nodes can listen on their ports.
 
 Default ports that are in use are replaced with free ones, because Redis often runs on the same machine.
+A cluster does not move back when they become free, because it would get the clients of a stopped server.
 Ports that the user chose must be available. So must the cluster and peer ports of an existing cluster,
 because they are stored in its Raft membership.
 """
@@ -20,25 +21,29 @@ from raftkv.engine.config.settings import ConfigError
 #: The default port of Sentinel clients.
 SENTINEL_PORT = 26379
 _HTTP_PORT_OFFSET = 1000
-#: Added to a default port, in this order. Steps of 100 keep the ports recognizable: 6379 becomes 6479.
+#: Added to a busy port, in this order. Steps of 100 keep the ports recognizable: 6379 becomes 6479.
 _SHIFTS = range(0, 5000, 100)
 
 
 def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
     """Assign free cluster, standalone, Sentinel and HTTP ports where `shape` leaves them unset.
 
-    A listener moves to other ports on all nodes if any of its default ports is in use or in `reserved`.
-    Return the new topology, and a warning for each listener that moved. Raises ConfigError if the requested
-    ports are invalid, or if no free ports are found.
+    Each listener first tries its ports from the previous run, or else its defaults. It moves to higher ports
+    on all nodes if any of them is in use or in `reserved`. Return the new topology, and a warning for each
+    listener that was assigned ports other than its defaults. Raises ConfigError if the requested ports are
+    invalid, or if no free ports are found.
     """
     warnings: list[str] = []
+    previous_ports = shape.assigned_ports
+    shape = replace(shape, assigned_ports={})  # a listener may have been disabled since
 
     def assign(shape: ClusterShape, key: str, default: int) -> ClusterShape:
         option = option_of(key)
+        preferred = previous_ports.get(key, default)
         taken = {*reserved, *(port.number for port in shape.ports() if port.option != option)}
         conflicts: list[int] = []
         for shift in _SHIFTS:
-            first = default + shift
+            first = preferred + shift
             if key == "port":
                 candidate = replace(shape, port=first)
             else:
@@ -48,29 +53,31 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
                 each for each in numbers if each in taken or _bind_failure(each) or _is_used_on_ipv6(each)
             ]
             if not busy:
+                hint = f"For {OPTIONAL_PORTS.get(key, 'cluster clients')}, use {first}"
                 if conflicts:
-                    use = OPTIONAL_PORTS.get(key, "cluster clients")
-                    warnings.append(
-                        f"Port {conflicts[0]} is in use. For {use}, use {first} instead of {default}."
-                    )
+                    warnings.append(f"Port {conflicts[0]} is in use. {hint} instead of {preferred}.")
+                elif first != default:
+                    warnings.append(f"{hint} instead of {default}, as in the previous run.")
                 return candidate
             conflicts += busy
-        raise ConfigError(f"found no free ports at or above {default}. Choose them with {option}")
+        raise ConfigError(f"found no free ports at or above {preferred}. Choose them with {option}")
 
     if not shape.port:
         shape = assign(shape, "port", DEFAULT_PORT)
     _refuse_impossible(shape)
     # New users would try the standalone ports first, but with shards those do not serve database 0.
     began_sharded = shape.shards and not shape.began_unsharded
-    if "standalone_port" not in shape.optional_ports and not began_sharded:
+    if "standalone_port" not in shape.chosen_ports and not began_sharded:
         shape = assign(shape, "standalone_port", STANDALONE_PORT)
-    if "sentinel_port" not in shape.optional_ports and shape.port_of("standalone_port", 1):
+    if "sentinel_port" not in shape.chosen_ports and shape.port_of("standalone_port", 1):
         shape = assign(shape, "sentinel_port", SENTINEL_PORT)
-    if "http_port" not in shape.optional_ports:
+    if "http_port" not in shape.chosen_ports:
         shape = assign(shape, "http_port", shape.port + _HTTP_PORT_OFFSET)
     if shape.port_of("sentinel_port", 1) and not shape.port_of("standalone_port", 1):
         raise ConfigError(
-            "needs standalone ports: choose free ones with --standalone-port", source="--sentinel-port"
+            "needs standalone ports: choose free ones with --standalone-port,"
+            " or disable Sentinel with --sentinel-port 0",
+            source="--sentinel-port",
         )
     return shape, warnings
 

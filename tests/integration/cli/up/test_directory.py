@@ -55,7 +55,8 @@ def test_busy_port_that_was_asked_for_is_an_error(tmp_path: Path, option: str, o
 
 def test_sentinel_needs_standalone_ports(tmp_path: Path) -> None:
     assert refusal(tmp_path, "--sentinel-port", str(free_port_run(3))) == (
-        "raftkv: --sentinel-port: needs standalone ports: choose free ones with --standalone-port"
+        "raftkv: --sentinel-port: needs standalone ports: choose free ones with --standalone-port,"
+        " or disable Sentinel with --sentinel-port 0"
     )
 
 

@@ -103,12 +103,37 @@ def test_existing_cluster_keeps_its_cluster_and_peer_ports_or_fails(
         start(tmp_path)
 
 
-def test_existing_cluster_avoids_redis_only_while_it_runs(tmp_path: Path, busy: set[int]) -> None:
+def test_cluster_does_not_take_the_ports_of_a_stopped_server(tmp_path: Path, busy: set[int]) -> None:
     start(tmp_path)
-    busy.add(6379)
-    assert start(tmp_path)[0] == [7001, 6479, 26379, 8001]
+    busy.update((6379, 26379, 8001))
+    assert start(tmp_path)[0] == [7001, 6479, 26479, 8101]
     busy.clear()
-    assert start(tmp_path) == ([7001, 6379, 26379, 8001], [])
+    assert start(tmp_path) == (
+        [7001, 6479, 26479, 8101],
+        [
+            "For standalone clients, use 6479 instead of 6379, as in the previous run.",
+            "For Sentinel, use 26479 instead of 26379, as in the previous run.",
+            "For HTTP, use 8101 instead of 8001, as in the previous run.",
+        ],
+    )
+
+
+def test_saved_port_returns_to_the_default_only_if_chosen(tmp_path: Path, busy: set[int]) -> None:
+    start(tmp_path, reserved=(6379,))
+    busy.add(6480)
+    warning = "Port 6480 is in use. For standalone clients, use 6579 instead of 6479."
+    assert start(tmp_path) == ([7001, 6579, 26379, 8001], [warning])
+    assert start(tmp_path, standalone_port=6379) == ([7001, 6379, 26379, 8001], [])
+
+
+@pytest.mark.usefixtures("busy")
+def test_disabling_standalone_ports_disables_sentinel_unless_it_was_chosen(tmp_path: Path) -> None:
+    start(tmp_path)
+    assert start(tmp_path, standalone_port=0) == ([7001, 0, 0, 8001], [])
+    start(tmp_path, standalone_port=6000, sentinel_port=26000)
+    with pytest.raises(ConfigError, match="disable Sentinel with --sentinel-port 0"):
+        start(tmp_path, standalone_port=0)
+    assert start(tmp_path, standalone_port=0, sentinel_port=0) == ([7001, 0, 0, 8001], [])
 
 
 def test_disabled_ports_stay_disabled_until_they_are_chosen_again(tmp_path: Path, busy: set[int]) -> None:
