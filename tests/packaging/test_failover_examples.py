@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from tests.packaging.examples import Shell, examples_of, running_cluster
 from tests.packaging.pages import ROOT
@@ -50,3 +53,12 @@ def test_documented_clients_see_no_error_when_the_leader_is_killed(tmp_path: Pat
     with running_cluster(tmp_path, "raftkv up --no-restart") as pid, contextlib.ExitStack() as stack:
         done = Shell(pid, tmp_path, stack).attempt(sys.executable, "-c", DRIVER, *examples)
     assert done.returncode == 0, done.stderr
+
+
+def test_readme_script_leaves_another_server_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reader's own Sentinel may have the default ports. Its master must receive nothing but INFO."""
+    master = SimpleNamespace(info=lambda: {"redis_version": "8.0.0"})
+    monkeypatch.setattr("redis.Sentinel.master_for", lambda *_: master)
+    (code,) = (block.code for block in examples_of(ROOT / "README.md", "python") if "os.kill" in block.code)
+    with pytest.raises(SystemExit, match="not raftkv"):
+        exec(code, {})
