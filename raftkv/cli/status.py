@@ -14,6 +14,7 @@ from raftkv.admin.status import fetch_group_status
 from raftkv.cli.options import ClusterOptions
 from raftkv.cli.output import table_console, write_result
 from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.storage.errors import describe_corruption
 from raftkv.server.monitoring.health import DISK_TEXTS, REFUSAL_TEXTS, GroupStatus, NodeSummary
 from raftkv.server.monitoring.report import ADDRESS_KINDS
 
@@ -155,7 +156,7 @@ def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
     for node in now.nodes:
         former = earlier.get(node.id)
         if node.corruption and not (former is not None and former.corruption):
-            lines.append(f"node {node.id} is corrupt: {node.corruption}")
+            lines.append(f"node {node.id} is corrupt: {describe_corruption(node.corruption)}")
         if former is not None and (former.reachable, former.refusal) == (node.reachable, node.refusal):
             if node.disk not in (former.disk, None):
                 lines.append(f"node {node.id} {DISK_TEXTS.get(node.disk, 'has a healthy disk again')}")

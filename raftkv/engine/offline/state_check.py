@@ -13,7 +13,7 @@ from typing import Final
 from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
-from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.errors import StorageFailure, describe_corruption
 from raftkv.engine.storage.rocks import open_read_only, table_names
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.corruption import CORRUPT_FILE, read_marker
@@ -45,7 +45,9 @@ def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     """Return the last applied entry of the state at `path`. If unreadable, add a finding and return None."""
     try:
         if reason := read_marker(path / CORRUPT_FILE):
-            findings.add(PART, f"marked as corrupt in {path.name}/{CORRUPT_FILE}: {reason}")
+            findings.add(
+                PART, f"marked as corrupt in {path.name}/{CORRUPT_FILE}: {describe_corruption(reason)}"
+            )
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
         if applied.membership:

@@ -63,7 +63,7 @@ class StateCorrupted(StorageFailure, RestartNeeded):
         self.reason = real_paths(reason)
 
     def __str__(self) -> str:
-        return f"the state is corrupt: {self.reason}"
+        return f"the state is corrupt: {describe_corruption(self.reason)}"
 
 
 class WriteStalled(Exception):
@@ -171,3 +171,10 @@ def is_corruption(corruption: str | None) -> bool:
     False if there is no reason, or if the node dropped the state on purpose to free disk space.
     """
     return bool(corruption) and corruption != STATE_DROPPED
+
+
+def describe_corruption(corruption: str) -> str:
+    """Return the text to show for `corruption`, the recorded reason why a state is unusable."""
+    if corruption == STATE_DROPPED:
+        return "the node dropped its stale data to free up space for a snapshot"
+    return corruption

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DataDirRefused, StateCorrupted
+from raftkv.engine.storage.errors import DataDirRefused, StateCorrupted, describe_corruption
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
@@ -69,7 +69,8 @@ def open_state(
         reason = corruption.reason
 
     if applied is None:
-        refusal = f"the state is corrupt ({reason}), and there is no valid MEMBERS file"
+        cause = describe_corruption(reason)
+        refusal = f"the state is corrupt ({cause}), and there is no valid MEMBERS file"
         raise DataDirRefused(data_dir.path, refusal, is_data_loss=True)
     if applied.index < boundary.index:
         applied = AppliedState(boundary.index, boundary.term, membership=applied.membership)

@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from raftkv.engine.config.addresses import join_address, name_nodes
 from raftkv.engine.status import NON_MEMBER, SKEW_MS_MAX
+from raftkv.engine.storage.errors import describe_corruption
 from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
 
 Health = Literal["ok", "degraded", "failed"]
@@ -361,7 +362,8 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
         return [("unreachable", "is unreachable")]
     faults = []
     if node.corruption:
-        text = f"is corrupt and unavailable until it resyncs from a healthy leader: {node.corruption}"
+        reason = describe_corruption(node.corruption)
+        text = f"is corrupt and unavailable until it resyncs from a healthy leader: {reason}"
         faults.append(("CORRUPT", text))
     elif node.is_inconsistent:
         faults.append(("INCONSISTENT", "has data that is inconsistent with the majority"))

@@ -156,6 +156,10 @@ def test_corruption_and_removal_are_printed() -> None:
     well = cluster(node(1), leader=None)
     corrupt = cluster(replace(node(1), corruption="bad block"), leader=None)
     assert (changes(well, corrupt), changes(corrupt, corrupt)) == (["node 1 is corrupt: bad block"], [])
+    dropped = cluster(replace(node(1), corruption="state_dropped"), leader=None)
+    assert changes(well, dropped) == [
+        "node 1 is corrupt: the node dropped its stale data to free up space for a snapshot"
+    ]
     removed = cluster(replace(node(1), suffrage="removed"), leader=None)
     assert changes(well, removed) == ["node 1 was removed from the cluster"]
     assert changes(None, removed) == ["node 1 is up at h:1 as removed node, term 3"]

@@ -105,6 +105,12 @@ def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report(
     ("changes", "tolerance", "mark", "problem"),
     [
         (CORRUPT, 1, "CORRUPT", f"{IS_CORRUPT}: bad block"),
+        (
+            CORRUPT | {"corruption": "state_dropped"},
+            1,
+            "CORRUPT",
+            f"{IS_CORRUPT}: the node dropped its stale data to free up space for a snapshot",
+        ),
         ({"disk": "slow"}, 1, "disk slow", "has a much slower disk than the other nodes"),
         ({"disk": "stalled"}, 0, "disk stalled", "has a stalled disk"),
         ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is low on disk space"),
