@@ -90,6 +90,14 @@ class EventClasses(Kind):
         return "".join([each for each in usual + "nocKE" if each in letters]).replace(usual, "A")
 
 
+class ClientMemory(Size):
+    """Validates `maxmemory-clients`. CONFIG SET converts a percentage first, so that all nodes agree."""
+
+    def __init__(self) -> None:
+        super().__init__(0, _TB)
+        self.allowed = f"a size up to {_TB} bytes (only CONFIG SET accepts a percentage), such as 64mb"
+
+
 class OutputLimits(Kind):
     """Validates `client-output-buffer-limit`."""
 
@@ -97,10 +105,18 @@ class OutputLimits(Kind):
         super().__init__("'normal HARD SOFT SECONDS', such as 'normal 64mb 16mb 60'")
 
     def is_valid(self, value: object) -> bool:
+        if not isinstance(value, str):
+            return False
         try:
-            return isinstance(value, str) and bool(output_limits_in(value))
+            output_limits_in(value)
         except ValueError:
             return False
+        return True
+
+    def check(self, raw: object) -> str:
+        """Return the value, or no limits if it lists only ignored classes. Raises ValueError if invalid."""
+        text: str = super().check(raw)
+        return text if output_limits_in(text) else "normal 0 0 0"
 
 
 def output_limits_in(text: str) -> list[int]:
@@ -259,7 +275,7 @@ class ServerConfig(EngineConfig):
     )
     maxmemory_clients: int = _setting(
         0,
-        Size(0, _TB),
+        ClientMemory(),
         "Maximum total size of all client buffers."
         " When the limit is exceeded, the clients using the most memory are disconnected."
         " Set to 0 for no limit.",

@@ -195,7 +195,8 @@ def test_unknown_key_names_its_source_and_the_closest_match() -> None:
         ("data_dir", "", "a non-empty line of text"),
         ("data_dir", "a\nb", "a non-empty line of text"),
         ("client_output_buffer_limit", "normal 1mb", "'normal HARD SOFT SECONDS'"),
-        ("client_output_buffer_limit", "pubsub 1mb 0 0", "'normal HARD SOFT SECONDS'"),
+        ("client_output_buffer_limit", "other 1mb 0 0", "'normal HARD SOFT SECONDS'"),
+        ("maxmemory_clients", "10%", f"a size up to {1 << 40} bytes (only CONFIG SET accepts a percentage)"),
         ("maxclients", None, "an integer from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
         ("log_tail_bytes", 1023, "a size from 1024 to "),
@@ -207,6 +208,12 @@ def test_wrong_value_says_what_is_allowed(key: str, raw: object, allowed: str) -
     """The error has the source, the key, the value, and the allowed values."""
     text = refusal({key: raw})
     assert text.startswith(f"node.toml: {key}: {raw!r} is invalid: it must be {allowed}")
+
+
+def test_output_limits_of_other_classes_are_ignored_as_in_config_set() -> None:
+    given = {"client_output_buffer_limit": "pubsub 64mb 8mb 60"}
+    for config in (config_from(given, {}, {}), config_from({}, {}, given)):
+        assert config.client_output_buffer_limit == "normal 0 0 0"
 
 
 def test_wrong_text_names_the_variable_or_flag() -> None:
