@@ -44,10 +44,10 @@ def through_sentinel(cluster: LocalCluster) -> redis.Redis:
     return sentinel.master_for("mymaster", decode_responses=True)
 
 
-def direct(cluster: LocalCluster) -> redis.Redis:
+def direct(cluster: LocalCluster, **options: Any) -> redis.Redis:
     """Return a client of one node, with redis-py's default retries."""
     node = cluster.nodes[0]
-    return redis.Redis(node.host, node.standalone_port, decode_responses=True)
+    return redis.Redis(node.host, node.standalone_port, decode_responses=True, **options)
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_watchers_see_each_change_once_through_failovers(
         for revision in range(1, 16):
             if revision in faults:
                 after_reply(writer, "ONCE", faults[revision], is_lost=True)
-            assert config.put(writer, "n", revision) == revision
+            assert config.put(writer, "n", str(revision)) == revision
     expected = [(revision, {"n": str(revision)}) for revision in range(1, 16)]
     assert [each.result() for each in results] == [expected, expected]
 
@@ -112,6 +112,22 @@ def test_put_resent_by_redis_py_does_not_overwrite_a_newer_value(r: redis.Redis,
     after_reply(r, "ONCE", lambda: config.put(r, "color", "new"), is_lost=True)
     assert config.put(r, "color", "old") == 1
     assert config.load(r) == (2, {"color": "new"})
+
+
+@pytest.mark.parametrize("options", [{"protocol": 2}, {"protocol": 3}, {"legacy_responses": False}], ids=str)
+def test_watch_works_with_every_reply_format(
+    cluster: LocalCluster, r: redis.Redis, config: Any, options: dict[str, object]
+) -> None:
+    client = direct(cluster, **options)
+    after_reply(client, "XRANGE", lambda: config.put(client, "a", "1"), is_lost=False)
+    assert next(config.watch(client, *config.load(client))) == config.load(r) == (1, {"a": "1"})
+
+
+@pytest.mark.parametrize(("name", "value"), [("a", b"\xff"), (b"\xff", "1"), (b"\xff", None)])
+def test_put_rejects_binary_data(r: redis.Redis, config: Any, name: object, value: object) -> None:
+    with pytest.raises(TypeError, match="must be text"):
+        config.put(r, name, value)
+    assert config.load(r) == (0, {})
 
 
 def test_watch_tells_deletions_from_empty_values(r: redis.Redis, config: Any) -> None:
@@ -143,7 +159,7 @@ def test_watch_reloads_if_the_leader_dies_after_it_found_a_gap(
     config.put(r, "b", "2", history=1)
     client = through_sentinel(cluster)
     leader = cluster.leader()
-    after_reply(client, "XREAD", leader.kill, is_lost=False)
+    after_reply(client, "XRANGE", leader.kill, is_lost=False)
     assert next(config.watch(client, 0, {})) == (2, {"a": "1", "b": "2"})
     cluster.restart(leader)
 
