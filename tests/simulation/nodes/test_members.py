@@ -115,7 +115,6 @@ async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
     assert leader.is_leader
 
 
-@pytest.mark.slow
 @scenario
 async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -> None:
     """One node is down during its removal, and is later notified by the only remaining member."""

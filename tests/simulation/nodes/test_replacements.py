@@ -100,7 +100,6 @@ async def test_status_shows_the_progress_of_a_node_without_the_current_password(
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
-@pytest.mark.slow
 @scenario
 async def test_a_clone_next_to_its_original_changes_nothing(world: World, position: int) -> None:
     leader, _, peer = group = await world.bootstrap()

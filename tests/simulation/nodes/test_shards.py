@@ -200,7 +200,6 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
     await shard(world, first, "move", "5-1", "--to", 2, code=2)
 
 
-@pytest.mark.slow
 @scenario
 async def test_a_migration_takes_slots_from_several_shards_once(world: World) -> None:
     (first,), _, _ = await world.bootstrap_shards("a", "b", "c")

@@ -51,7 +51,6 @@ async def test_a_transfer_survives_crashes_of_either_end(world: World) -> None:
     assert await absent.call("DBSIZE") == 3
 
 
-@pytest.mark.slow
 @scenario
 async def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(world: World) -> None:
     """The map would list only this node, so a cluster client would drop the other nodes and stall."""
