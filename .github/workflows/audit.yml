@@ -29,3 +29,5 @@ jobs:
           python-version: "3.11"
       - run: pip install pip-audit==2.10.1
       - run: pip-audit --strict --no-deps --disable-pip --requirement ${{ matrix.lock }}
+        # The applications are only used in tests, so their vulnerabilities must not block a release.
+        if: matrix.lock == 'requirements.lock' || github.ref_type != 'tag'
