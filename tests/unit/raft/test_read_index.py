@@ -210,6 +210,15 @@ def test_a_follower_requests_the_read_index_from_its_leader() -> None:
     assert [entry.index for entry in ready.committed_entries] == [1]
 
 
+def test_a_reply_commits_nothing_in_a_log_that_may_conflict_with_the_leaders() -> None:
+    """After a restart from an old disk image, entry 2 may not be the one that the leader has committed."""
+    node = follower([1, 1], term=2)
+    node.read(7)
+    node.settle()
+    node.step(ReadIndexReply(2, 2, 1, FIRST_WIRE_CONTEXT, read_index=2, leader_commit=2))
+    assert node.take() == Ready(read_states=[ReadState(7, 2)])
+
+
 def test_a_duplicate_reply_or_one_for_another_incarnation_is_dropped() -> None:
     """A restarted node restarts its request numbering.
 

@@ -188,6 +188,15 @@ def test_scripts_have_the_permissions_of_their_client(node_id: int, name: str) -
     assert ask(client, *checks) == [1, None, "ERR", "ERR"]
 
 
+def test_a_script_does_not_inherit_the_permissions_of_another_client_in_its_log_entry() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[1])
+    admin.send("SET b secret")
+    client.send("EVAL return(redis.call('get','b')) 0")
+    cluster.settle()
+    assert short(admin.replies() + client.replies()) == [b"OK", "ERR"]
+
+
 @pytest.mark.parametrize(
     ("wait", "push"), [("BLPOP a 0", "RPUSH a 1"), ("XREAD BLOCK 0 STREAMS a $", "XADD a * f v")]
 )
