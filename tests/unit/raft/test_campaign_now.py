@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.raft.membership import Membership
 from raftkv.raft.types import (
     FOLLOWER,
     LEADER,
@@ -11,6 +12,7 @@ from raftkv.raft.types import (
     PRE_CANDIDATE,
     Heartbeat,
     RequestVote,
+    TimeoutNow,
 )
 from tests.unit.raft.nodes import TIMEOUT_MS, Node, follower, leader
 
@@ -56,3 +58,11 @@ def test_an_ineligible_node_does_not_campaign() -> None:
     leading = leader()
     assert campaign(leading) == []
     assert leading.core.role is LEADER
+
+
+def test_a_learner_does_not_campaign_on_request() -> None:
+    node = Node([1], membership=Membership((2, 3), learners=(1,), newest_id=3))
+    node.wait(TIMEOUT_MS)
+    assert campaign(node) == []
+    node.step(TimeoutNow(1, 2, 1))
+    assert (node.core.role, node.core.current_term) == (FOLLOWER, 1)

@@ -134,3 +134,8 @@ def test_an_entry_of_an_unknown_kind_is_rejected() -> None:
     data[16] = len(EntryKind)
     with pytest.raises(ProtocolError, match=f"unknown entry kind {len(EntryKind)}"):
         decode_entry(bytes(data))
+
+
+def test_a_forwarded_batch_without_a_sequence_number_is_rejected() -> None:
+    with pytest.raises(ProtocolError, match="no sequence number"):
+        decode(encode(Forward(1, 2, 1, incarnation=7, number=0, payload=b"x")))

@@ -12,6 +12,7 @@ from raftkv.raft.types import (
     COMMAND,
     FOLLOWER,
     NOBODY,
+    AppendEntries,
     Entry,
     EntryId,
     HardState,
@@ -23,7 +24,17 @@ from raftkv.raft.types import (
     Ready,
     Role,
 )
-from tests.unit.raft.nodes import MemoryLog, Node, append_reply, entries_of, follower, leader
+from tests.unit.raft.nodes import (
+    FixedRandom,
+    MemoryLog,
+    Node,
+    acknowledge,
+    append_reply,
+    entries_of,
+    follower,
+    leader,
+    new_leader,
+)
 
 
 def test_every_message_has_a_handler_in_every_role() -> None:
@@ -161,3 +172,43 @@ def test_a_saved_commit_index_is_used_only_if_the_log_has_that_entry(
         now_ns=0,
     )
     assert core.ready().committed_entries == entries[:applied_count]
+
+
+def test_a_saved_commit_index_that_was_compacted_is_ignored() -> None:
+    log = MemoryLog(entries_of(1, 1, 1))
+    log.compact(3)
+    config = RaftConfig(node_id=1, voters=(1, 2, 3))
+    core = RaftCore(
+        config,
+        HardState(1),
+        log,
+        applied=EntryId(1, 3),
+        committed=EntryId(1, 1),
+        random=FixedRandom(),
+        now_ns=0,
+    )
+    assert core.commit_index == 3
+
+
+def test_only_a_leader_accepts_proposals() -> None:
+    assert leader().core.accepts_proposals
+    assert not follower().core.accepts_proposals
+
+
+def test_a_leader_has_a_backlog_from_committing_its_first_entry_until_applying_it() -> None:
+    node = new_leader([1])
+    node.settle()
+    assert not node.core.is_leader_with_backlog
+    acknowledge(node, 2)
+    assert node.core.is_leader_with_backlog
+    node.settle()
+    assert not node.core.is_leader_with_backlog
+
+
+def test_uncommitted_entries_alone_are_no_backlog() -> None:
+    """A follower with a backlog drops appends, which it may need to commit the entries that it has."""
+    node = follower([1], applied=1, log_cache_bytes_max=1)
+    node.step(AppendEntries(1, 2, 1, 1, 1, 1, 1, entries_of(1, first=2)))
+    assert node.core.backlog_bytes == 0
+    node.step(Heartbeat(1, 2, 1, 2, 1))
+    assert node.core.backlog_bytes > 0

@@ -8,12 +8,14 @@ from zlib import crc32
 import pytest
 
 from raftkv.raft.core import RaftCore
+from raftkv.raft.membership import Membership
 from raftkv.raft.types import (
     CANDIDATE,
     CLUSTER_VERSION,
     EMPTY,
     FOLLOWER,
     LEADER,
+    NEVER_CAMPAIGNS,
     NOBODY,
     PRE_CANDIDATE,
     AppendEntries,
@@ -25,9 +27,11 @@ from raftkv.raft.types import (
     HeartbeatReply,
     ProtocolError,
     RaftConfig,
+    ReadState,
     Ready,
     RequestVote,
     RequestVoteReply,
+    Role,
     TimeoutNow,
 )
 from tests.support.clock import MILLISECOND
@@ -40,6 +44,7 @@ from tests.unit.raft.nodes import (
     candidate,
     follower,
     leader,
+    membership_entry,
     new_leader,
     pre_vote_reply,
     vote_reply,
@@ -182,6 +187,48 @@ def test_a_pre_vote_for_an_earlier_term_does_not_count() -> None:
     assert node.core.role is PRE_CANDIDATE
     node.step(pre_vote_reply(2, 2))
     assert node.core.role is CANDIDATE
+
+
+def test_a_late_pre_vote_reply_does_not_restart_the_election() -> None:
+    node = candidate([1])
+    node.step(pre_vote_reply(2, 3, is_granted=False))
+    assert (node.core.role, node.core.current_term) == (CANDIDATE, 2)
+
+
+def test_a_vote_for_a_later_term_does_not_count() -> None:
+    """Raft §5.1. The node may have requested it before a restart from an old disk image."""
+    node = candidate([1])
+    node.step(vote_reply(3, 2))
+    assert (node.core.role, node.core.current_term) == (FOLLOWER, 3)
+
+
+def test_the_votes_of_a_lost_election_do_not_count_in_a_later_term() -> None:
+    """Raft Figure 3, Election Safety: two votes of five would be a majority once the group has shrunk."""
+    node = candidate([1], voters=(1, 2, 3, 4, 5))
+    node.step(vote_reply(2, 2))
+    shrunk = membership_entry(3, 2, Membership((1, 2, 3), newest_id=5))
+    node.step(AppendEntries(3, 3, 1, 1, 1, 2, 1, [shrunk]))
+    node.settle()
+    node.tick_after(TIMEOUT_MS)
+    node.step(vote_reply(3, 3, is_granted=False))
+    assert node.core.role is PRE_CANDIDATE
+
+
+@pytest.mark.parametrize("role", [FOLLOWER, PRE_CANDIDATE, CANDIDATE])
+def test_a_node_that_abandons_its_leader_forgets_it_and_rejects_each_read_once(role: Role) -> None:
+    node = follower([1])
+    node.step(Heartbeat(1, 2, 1, 0, 1, health=b"report"))
+    node.read(7)
+    if role is FOLLOWER:
+        node.core.set_health(NEVER_CAMPAIGNS)
+    if role is CANDIDATE:
+        node.step(TimeoutNow(1, 2, 1))
+    else:
+        node.tick_after(TIMEOUT_MS)
+    assert (node.core.role, node.core.leader_id, node.core.group_health) == (role, NOBODY, b"")
+    assert node.take().read_states == [ReadState(7, 0)]
+    node.step(Heartbeat(2, 3, 1, 0, 1))
+    assert node.take().read_states == []
 
 
 def test_a_candidate_that_a_majority_denies_goes_back_to_following() -> None:
@@ -572,3 +619,20 @@ def test_a_sole_voter_becomes_leader_as_soon_as_its_vote_is_durable() -> None:
     assert node.take() == Ready(committed_entries=[empty])
     node.tick_after(10 * TIMEOUT_MS)
     assert node.core.role is LEADER
+
+
+def test_a_sole_voter_is_not_elected_by_the_sync_of_an_earlier_term() -> None:
+    """After a crash, it could be elected for the same term again."""
+    node = Node([1], voters=(1,))
+    node.step(HeartbeatReply(2, 2, 1, 0))
+    earlier = node.take()
+    node.core.campaign(node.now_ns)
+    node.persist(earlier)
+    assert node.core.role is CANDIDATE
+
+
+def test_a_sole_voter_does_not_lead_in_a_term_that_it_only_adopted() -> None:
+    node = Node([1], voters=(1,))
+    node.step(HeartbeatReply(2, 2, 1, 0))
+    node.settle()
+    assert (node.core.role, node.core.current_term) == (FOLLOWER, 2)

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from raftkv.raft.types import (
+    CAMPAIGNS_LATE,
     CANDIDATE,
     FOLLOWER,
     LEADER,
     NEVER_CAMPAIGNS,
     NOBODY,
+    PRE_CANDIDATE,
     PRIORITY_MAX,
+    Heartbeat,
     Ready,
     RequestVote,
     TimeoutNow,
     TransferRequest,
 )
 from tests.support.clock import MILLISECOND
-from tests.unit.raft.nodes import HEARTBEAT_MS, TIMEOUT_MS, append_reply, candidate, follower, leader
+from tests.unit.raft.nodes import HEARTBEAT_MS, TIMEOUT_MS, Node, append_reply, candidate, follower, leader
 from tests.unit.raft.nodes import vote_request as vote
 
 
@@ -44,6 +47,23 @@ def test_a_leader_that_stepped_down_serves_no_lease_read() -> None:
     assert node.lease_is_valid()
     node.core.step_down(node.now_ns)
     assert not node.lease_is_valid()
+
+
+def test_a_follower_names_no_successor() -> None:
+    """The successor could be elected during the leader's lease (thesis §6.4.1)."""
+    node = follower([1])
+    node.core.step_down(node.now_ns, 3)
+    assert not node.core.has_ready()
+    assert node.core.leader_id == 2
+
+
+def test_a_node_with_a_low_priority_lets_the_others_campaign_first() -> None:
+    node = Node([1])
+    node.core.set_health(CAMPAIGNS_LATE)
+    node.tick_after(4 * TIMEOUT_MS - 1)
+    assert node.core.role is FOLLOWER
+    node.tick_after(1)
+    assert node.core.role is PRE_CANDIDATE
 
 
 def test_a_node_with_the_lowest_priority_does_not_campaign() -> None:
@@ -156,3 +176,10 @@ def test_a_clock_that_went_back_does_not_lengthen_a_lease() -> None:
     before_ns = node.now_ns
     node.tick_after(TIMEOUT_MS - HEARTBEAT_MS - 1)
     assert not node.core.lease_is_valid(before_ns - 10 * MILLISECOND)
+
+
+def test_a_clock_that_went_back_does_not_shorten_a_followers_promise() -> None:
+    node = follower([1])
+    node.core.step(Heartbeat(1, 2, 1, 0, 1), now_ns=0)
+    node.step(vote(2, 3, (1, 1)))
+    assert node.core.current_term == 1

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.membership import Membership, MoveMembers, RemoveMember
+from raftkv.raft.membership import ChangeDeferred, Membership, MoveMembers, RemoveMember
 from raftkv.raft.types import (
     FOLLOWER,
     NOBODY,
     PRE_CANDIDATE,
+    REFUSES_TRANSFER,
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
     ProposalDropped,
+    ReadIndexReply,
+    ReadIndexRequest,
     TimeoutNow,
     TransferRequest,
 )
@@ -90,6 +93,19 @@ def test_a_departing_leader_accepts_proposals_between_transfer_attempts() -> Non
     node.core.propose(b"x")
 
 
+def test_a_departing_leader_without_a_successor_accepts_proposals_but_no_change() -> None:
+    node = leader()
+    for sender in (2, 3):
+        node.step(HeartbeatReply(1, sender, 1, 1, priority=REFUSES_TRANSFER))
+    joint = node.change(RemoveMember(1))
+    node.settle()
+    acknowledge(node, 2, 3)
+    assert node.core.commit_index == joint.index
+    assert node.core.accepts_proposals
+    with pytest.raises(ChangeDeferred, match="another membership change is in progress"):
+        node.change(RemoveMember(2))
+
+
 def test_leadership_is_never_transferred_to_a_learner() -> None:
     """Thesis §3.10: a learner can't be elected, whether it is named or requests leadership itself."""
     node = with_learner()
@@ -150,6 +166,22 @@ def test_a_reply_from_a_former_member_is_dropped() -> None:
     node = leader()
     node.step(AppendEntriesReply(1, 9, 1, 1, True, 1, 0, 0), HeartbeatReply(1, 9, 1, 1))
     assert not node.core.has_ready()
+
+
+def test_a_member_may_be_removed_while_its_requests_are_pending() -> None:
+    node = with_learner()
+    node.core.distrust_clock_rate()
+    node.step(ReadIndexRequest(1, 4, 1, 7))
+    node.change(RemoveMember(4))
+    node.settle()
+    acknowledge(node, 2, 3, 4)
+    node.tick_after(1)
+    node.tick_after(1)
+    node.settle()
+    assert node.core.peers == {2, 3}
+    node.core.announce_commit([4])
+    node.step(HeartbeatReply(1, 2, 1, 2))
+    assert node.settled_messages() == [ReadIndexReply(1, 1, 4, 7, read_index=2, leader_commit=0)]
 
 
 def test_a_node_is_removed_once_its_removal_is_committed() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
-from raftkv.raft.types import COMMAND, Entry, EntryId
+from raftkv.raft.types import COMMAND, Compacted, Entry, EntryId
 from tests.unit.raft.nodes import MemoryLog, entries_of
 
 
@@ -100,6 +100,26 @@ def test_the_latest_of_several_finished_writes_may_be_reported_alone() -> None:
     assert written.log.persisted_index == 3
 
 
+def test_writes_that_end_at_the_same_index_are_distinguished_by_term() -> None:
+    written = WrittenLog(1)
+    written.log.append_from_leader(entries_of(1, first=2))
+    written.write()
+    written.log.append_from_leader(entries_of(2, first=2))
+    written.log.persist_to(written.write())
+    assert written.log.persisted_index == 2
+
+
+def test_a_write_from_before_a_snapshot_does_not_persist_the_entries_after_it() -> None:
+    written = WrittenLog()
+    written.log.append_from_leader(entries_of(1, 1, 1))
+    replaced = written.write()
+    written.log.restore(EntryId(2, 2))
+    written.log.append_from_leader(entries_of(2, first=3))
+    written.write()
+    written.log.persist_to(replaced)
+    assert written.log.persisted_index == 2
+
+
 def test_entries_are_not_applied_before_they_are_locally_durable() -> None:
     """Invariant: last_applied <= persisted, also on the leader."""
     written = WrittenLog()
@@ -187,3 +207,22 @@ def test_cursors_never_pass_each_other() -> None:
     log = WrittenLog(1, 1).log
     with pytest.raises(AssertionError, match="cursors out of order"):
         log.apply_to(1)
+
+
+def test_entries_that_a_snapshot_replaced_are_gone_before_it_is_installed() -> None:
+    written = WrittenLog(cache_bytes_max=1)
+    written.log.append_from_leader(entries_of(1, 1))
+    written.write()
+    written.log.restore(EntryId(2, 3))
+    assert written.log.excess_bytes == 0
+    with pytest.raises(Compacted):
+        written.log.term_at(2)
+    with pytest.raises(Compacted):
+        written.log.entries(2, 3, 100)
+
+
+def test_an_idle_log_accumulates_no_pending_writes() -> None:
+    """Every heartbeat causes a Ready, and no fsync would release them."""
+    log = WrittenLog(1).log
+    assert log.take_unaccepted() == []
+    assert not log._writes

@@ -19,6 +19,7 @@ from raftkv.raft.membership import (
     PromoteLearner,
     RemoveMember,
     Staged,
+    StageLearner,
     changed,
     decode_membership,
     encode_membership,
@@ -156,6 +157,12 @@ def test_a_promotion_keeps_the_voter_that_another_learner_will_replace() -> None
     both = changed(WITH_LEARNER, AddMember(b"e:1", replaces=3))
     joint = changed(both, PromoteLearner(4))
     assert (joint.voters, joint.staged) == ((1, 3, 4), (Staged(5, replaces=3),))
+
+
+def test_staging_a_learner_again_changes_only_its_own_promotion() -> None:
+    membership = changed(WITH_LEARNER, AddMember(b"e:1"))
+    membership = changed(membership, StageLearner(5, replaces=3))
+    assert [membership.staging_of(node_id) for node_id in (3, 4, 5)] == [None, Staged(4, 2), Staged(5, 3)]
 
 
 def test_a_removal_of_a_voter_is_joint_and_of_a_learner_is_not() -> None:

@@ -85,6 +85,16 @@ def test_reads_of_one_iteration_share_a_round() -> None:
     assert node.take() == Ready(read_states=[ReadState(3, 1)])
 
 
+def test_a_heartbeat_sent_before_a_read_does_not_confirm_it() -> None:
+    """Another leader may have been elected since the follower replied."""
+    node = leader()
+    node.tick_after(HEARTBEAT_MS)
+    assert node.settled_messages() == heartbeats(2)
+    node.read(7)
+    node.step(ack(2, 2))
+    assert node.take() == Ready(messages=heartbeats(3))
+
+
 def test_a_reply_to_a_later_round_confirms_the_earlier_ones() -> None:
     """HeartbeatReply.round: messages can be lost.
 
@@ -219,6 +229,12 @@ def test_a_reply_commits_nothing_in_a_log_that_may_conflict_with_the_leaders() -
     assert node.take() == Ready(read_states=[ReadState(7, 2)])
 
 
+def test_a_reply_commits_nothing_in_a_log_that_has_lost_entries() -> None:
+    node = follower([1])
+    node.step(ReadIndexReply(1, 2, 1, FIRST_WIRE_CONTEXT, read_index=2, leader_commit=2))
+    assert node.core.commit_index == 0
+
+
 def test_a_duplicate_reply_or_one_for_another_incarnation_is_dropped() -> None:
     """A restarted node restarts its request numbering.
 
@@ -307,6 +323,12 @@ def test_a_read_request_counts_as_follower_contact() -> None:
     assert node.core.role is LEADER
 
 
+def test_a_leader_rejects_a_non_members_read() -> None:
+    node = leader()
+    node.step(ReadIndexRequest(1, 9, 1, 7))
+    assert node.settled_messages() == [ReadIndexReply(1, 1, 9, 7, 0, 0)]
+
+
 def test_a_non_leader_rejects_a_followers_read() -> None:
     """ReadIndexReply.read_index is 0. If the follower's term is lower, the reply has this node's term."""
     node = follower([1], term=3)
@@ -330,6 +352,28 @@ def test_a_lease_runs_from_the_start_of_the_acknowledged_round() -> None:
     end_ns = began_ns + LEASE_MS * MILLISECOND
     assert node.core.lease_is_valid(end_ns - 1)
     assert not node.core.lease_is_valid(end_ns)
+
+
+def test_an_unacknowledged_round_does_not_extend_a_lease() -> None:
+    node = leader()
+    node.tick_after(HEARTBEAT_MS)
+    node.tick_after(HEARTBEAT_MS)
+    node.step(ack(2, 2))
+    node.wait(LEASE_MS - HEARTBEAT_MS - 1)
+    assert node.lease_is_valid()
+    node.wait(1)
+    assert not node.lease_is_valid()
+
+
+def test_a_lease_uses_the_shortest_timeout_in_the_followers_latest_acknowledgments() -> None:
+    """Node 2 has restarted with a shorter timeout, and a reply from before that arrives late."""
+    node = leader(voters=(1, 2, 3, 4, 5))
+    node.tick_after(HEARTBEAT_MS)
+    node.step(HeartbeatReply(1, 2, 1, 2, election_timeout_ms=TIMEOUT_MS // 5), ack(2, 1), ack(3, 2))
+    node.wait(LEASE_MS // 5 - 1)
+    assert node.lease_is_valid()
+    node.wait(1)
+    assert not node.lease_is_valid()
 
 
 def test_a_lease_ends_rounded_down() -> None:

@@ -520,6 +520,22 @@ def test_too_many_uncommitted_bytes_reject_proposals() -> None:
         node.core.propose(b"z")
 
 
+def test_a_commit_frees_only_the_bytes_of_the_committed_entries() -> None:
+    node = leader()
+    first = node.core.propose(b"12")
+    node.core.propose(b"345")
+    node.settle()
+    node.step(append_reply(node, 2, first.index))
+    assert node.core.uncommitted_bytes == 3
+
+
+def test_an_empty_entry_is_exempt_from_the_limit_on_uncommitted_bytes() -> None:
+    """A leader whose disk hangs needs empty entries to find a successor."""
+    node = leader(uncommitted_bytes_max=1)
+    node.core.propose(b"x")
+    assert node.core.propose(b"") == EntryId(1, 3)
+
+
 def test_an_entry_that_no_peer_would_accept_is_rejected() -> None:
     """RaftConfig.entry_bytes_max: such an entry in the log would block all later ones."""
     node = leader(entry_bytes_max=10)
@@ -550,6 +566,14 @@ def test_a_heartbeat_commits_no_more_than_the_follower_has() -> None:
     node.settle()
     node.tick_after(HEARTBEAT_MS)
     assert node.take() == Ready(messages=[Heartbeat(1, 1, 2, 2, 2, 1), Heartbeat(1, 1, 3, 1, 2, 1)])
+
+
+def test_a_heartbeat_omits_the_terms_first_entry_until_it_is_committed() -> None:
+    """Raft Figure 8: it may still be overwritten, so a conflict with it proves no data loss."""
+    node = new_leader([1])
+    node.settle()
+    node.tick_after(HEARTBEAT_MS)
+    assert node.settled_messages() == [Heartbeat(2, 1, to, 0, 2, term_start_index=0) for to in (2, 3)]
 
 
 def test_an_idle_follower_is_notified_of_a_commit_at_the_next_tick() -> None:

@@ -38,6 +38,14 @@ def test_a_node_does_not_campaign_before_its_vote_is_durable() -> None:
     assert node.core.role is PRE_CANDIDATE
 
 
+def test_a_durable_term_does_not_make_a_later_vote_in_it_durable() -> None:
+    node = Node([1], current_term=2)
+    node.wait(TIMEOUT_MS)
+    node.step(vote_request(2, 2, (1, 1)))
+    node.tick_after(10 * TIMEOUT_MS)
+    assert node.core.role is FOLLOWER
+
+
 def test_a_node_whose_term_is_not_durable_abandons_an_unresponsive_leader() -> None:
     """Clients see that there is no leader, although this node can't campaign."""
     node = follower([1])

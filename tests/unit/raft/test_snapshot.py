@@ -11,6 +11,7 @@ from raftkv.raft.types import (
     COMMAND,
     FOLLOWER,
     LEADER,
+    NOBODY,
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -26,6 +27,7 @@ from tests.unit.raft.nodes import (
     HEARTBEAT_MS,
     TIMEOUT_MS,
     Node,
+    acknowledge,
     append_reply,
     entries_of,
     follower,
@@ -186,6 +188,35 @@ def test_an_unexpected_snapshot_completion_is_ignored() -> None:
     assert not node.core.has_ready()
 
 
+@pytest.mark.parametrize(("term", "is_lacking"), [(1, False), (2, True)])
+def test_a_leader_lacks_a_compacted_entry_only_if_its_term_is_too_late(term: int, is_lacking: bool) -> None:
+    node = leader([1, 1, 1])
+    node.log.compact(3)
+    assert node.core.lacks_entry(EntryId(term, 2)) is is_lacking
+
+
+@pytest.mark.parametrize(
+    ("compacted_index", "silent_ms", "index"), [(1, 0, 1), (2, 0, 2), (1, 2 * TIMEOUT_MS, 2)]
+)
+def test_a_follower_holds_back_compaction_unless_it_is_silent_or_needs_a_snapshot(
+    compacted_index: int, silent_ms: int, index: int
+) -> None:
+    node = leader()
+    node.core.propose(b"x")
+    node.settle()
+    node.wait(silent_ms)
+    acknowledge(node, 2)
+    node.settle()
+    node.log.compact(compacted_index)
+    assert node.core.replicated_index == index
+
+
+def test_a_follower_that_needs_a_snapshot_is_no_successor() -> None:
+    node = leader_without(4)
+    assert node.take() == Ready(snapshots_wanted=[3])
+    assert node.core.choose_successor({3}) == NOBODY
+
+
 def test_a_conflict_in_a_compacted_term_is_probed_at_the_followers_hint() -> None:
     """Raft §5.3, last paragraphs: this leads to an entry before the log, so the follower needs a snapshot."""
     node = new_leader([1, 2, 2, 2], applied=4, log_cache_bytes_max=0)
@@ -326,6 +357,25 @@ def test_a_leader_that_contradicts_a_snapshot_is_not_answered(term: int) -> None
     node.step(AppendEntries(term, 3 if term == 3 else 2, 1, 9, 1, 8, 3, entries_of(2, first=10)))
     assert node.settled_messages() == []
     assert node.core.last_index == 9
+
+
+def test_a_leader_that_has_committed_a_conflicting_entry_stops_a_restarted_node() -> None:
+    """This proves data loss even if the leader's commit index is the lower one."""
+    node = Node([1, 1, 1], applied=3)
+    with pytest.raises(HistoryDiverged):
+        node.step(AppendEntries(2, 2, 1, 1, 1, 2, 1, entries_of(2, first=2)))
+
+
+def test_a_heartbeat_that_commits_a_compacted_entry_is_answered() -> None:
+    node = restored()
+    node.step(Heartbeat(2, 2, 1, leader_commit=5, round=3, term_start_index=4))
+    assert node.settled_messages() == [HeartbeatReply(2, 1, 2, 3)]
+
+
+def test_a_snapshot_that_ends_at_a_compacted_entry_is_discarded() -> None:
+    node = restored()
+    assert not node.core.restore(EntryId(2, 5), MEMBERS)
+    assert node.core.last_applied == 9
 
 
 def test_a_restarted_node_treats_its_state_as_a_possible_snapshot() -> None:

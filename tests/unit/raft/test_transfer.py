@@ -8,6 +8,8 @@ from raftkv.raft.types import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
+    NOBODY,
+    REFUSES_TRANSFER,
     AppendEntries,
     HardState,
     HeartbeatReply,
@@ -19,7 +21,17 @@ from raftkv.raft.types import (
     TimeoutNow,
     TransferRequest,
 )
-from tests.unit.raft.nodes import TIMEOUT_MS, Node, append_reply, follower, leader, vote_request
+from tests.unit.raft.nodes import (
+    TIMEOUT_MS,
+    Node,
+    acknowledge,
+    append_reply,
+    follower,
+    leader,
+    new_leader,
+    vote_request,
+    with_learner,
+)
 
 
 def transfer(node: Node, to: int) -> None:
@@ -185,3 +197,36 @@ def test_a_leader_rejects_timeout_now() -> None:
     node = leader()
     with pytest.raises(ProtocolError, match="sent a TimeoutNow to the leader of term 1"):
         node.step(TimeoutNow(1, 2, 1))
+
+
+def test_a_target_that_would_refuse_gets_no_timeout_now() -> None:
+    """Sending one disables the lease for the rest of the term."""
+    node = leader()
+    node.step(HeartbeatReply(1, 2, 1, 1, priority=REFUSES_TRANSFER))
+    transfer(node, 2)
+    assert node.settled_messages() == []
+
+
+def test_losing_the_quorum_during_a_transfer_counts_as_being_deposed() -> None:
+    node = leader()
+    transfer(node, 2)
+    node.tick_after(TIMEOUT_MS)
+    assert node.core.deposed_term == 1
+
+
+def test_a_learner_is_no_successor() -> None:
+    node = with_learner()
+    acknowledge(node, 4)
+    assert node.core.choose_successor({4}) == NOBODY
+
+
+def test_a_follower_keeps_up_if_it_has_an_entry_of_the_term_and_was_sent_all_committed_ones() -> None:
+    node = new_leader(inflight_messages_max=1)
+    node.settle()
+    assert not node.core.status(node.now_ns).peers[1].keeps_up
+    acknowledge(node, 2, 3)
+    for fits_in_window in (True, False):
+        node.core.propose(b"x")
+        node.settle()
+        acknowledge(node, 2)
+        assert node.core.status(node.now_ns).peers[1].keeps_up is fits_in_window
