@@ -163,6 +163,18 @@ def test_a_vote_counts_once() -> None:
     assert node.core.role is LEADER
 
 
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_duplicate_votes_do_not_elect_a_former_leader_again_in_its_term(has_restarted: bool) -> None:
+    """It would reuse round numbers, and after a crash the ids of entries that it sent but never synced."""
+    node = leader([1])
+    node.core.step_down(node.now_ns)
+    if has_restarted:
+        node = Node([1], current_term=2, voted_for=1)
+    node.tick_after(TIMEOUT_MS)
+    node.step(vote_reply(2, 2), vote_reply(2, 3))
+    assert node.core.role is PRE_CANDIDATE
+
+
 def test_a_granted_pre_vote_is_not_a_vote() -> None:
     """Thesis §9.6: the pre-vote has the term of the current election, but it is not a vote."""
     node = candidate()
