@@ -24,7 +24,7 @@ from raftkv.raft.types import (
     RequestVote,
     RequestVoteReply,
 )
-from tests.mutants.mutant import Mutant, replaced, returning, wrapped
+from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 from tests.mutants.raft_simulator import ROUGH_RUNS, scenario, violation
 
 
@@ -178,6 +178,13 @@ MUTANTS = (
         "bridge_node_votes_against_a_live_leader",
         returning(election, "_refuses_votes", False),
         killed_by=scenario("partial_failures", "test_a_leader_on_one_side_of_a_bridge_stays"),
+    ),
+    # A node leads a term at most once.
+    Mutant(
+        "duplicate_votes_elect_a_former_leader",
+        edited(election.on_vote_reply, " and state.node_id in votes", ""),
+        killed_by="unit/raft/test_election.py::test_duplicate_votes_do_not_elect_a_former_leader_again_in_its_term",
+        failure="^tests/unit/raft/test_election.py: AssertionError",
     ),
     # An idle leader must still send heartbeats, or its followers campaign.
     Mutant(
