@@ -101,3 +101,11 @@ def test_no_command_runs_until_a_long_one_is_stored() -> None:
     assert batcher.is_backed_up
     batcher.on_applied(7)
     assert not batcher.is_backed_up
+
+
+def test_backpressure_ends_with_its_term() -> None:
+    """Otherwise this node could never write again as a leader."""
+    batcher = Batcher()
+    batcher.on_made(7, HELD_BYTES_MAX, 0)
+    batcher.on_new_term()
+    assert not batcher.is_backed_up

@@ -19,6 +19,7 @@ from raftkv.raft.types import Forward
 from tests.unit.engine.group.queues import Sink, add, new_queue
 
 INCARNATION = 77
+SECOND_NS = 1_000_000_000
 
 
 def batch_of(*names: bytes, deadline_ns: int = 1000) -> PendingBatch:
@@ -191,6 +192,38 @@ def test_an_empty_batch_replaces_abandoned_batches() -> None:
     assert inbox.take(third) == decode_batch(third.payload)
 
 
+def test_no_keepalive_overtakes_a_cancellation() -> None:
+    """The leader would resume the canceled batches."""
+    outbox = ForwardOutbox(2, INCARNATION)
+    forward(outbox, batch_of(b"a"))
+    outbox.cancel_in_flight()
+    cancellation = outbox.cancellation(1)
+    forward(outbox, batch_of(b"b"))
+    assert outbox.keep_alive(to=1, real_ns=SECOND_NS) is None
+    applied(outbox, cancellation)
+    assert outbox.keep_alive(to=1, real_ns=SECOND_NS) is not None
+
+
+def test_nothing_remains_of_a_lost_cancellation() -> None:
+    outbox = ForwardOutbox(2, INCARNATION)
+    forward(outbox, batch_of(b"a"))
+    outbox.cancel_in_flight()
+    assert (outbox.take_lost(6), outbox.size_bytes) == ([], 0)
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_lost_batch_stays_suspect_unless_a_retry_of_its_client_ran_in_that_term(is_retry: bool) -> None:
+    """Otherwise a command that crashes leaders would be sent to each of them."""
+    outbox, done, lost = ForwardOutbox(2, INCARNATION), batch_of(b"a"), batch_of(b"b")
+    done.set_suspect(is_retry)
+    applied(outbox, forward(outbox, done))
+    for term, is_suspect in (5, not is_retry), (6, True):
+        lost.set_suspect(True)
+        forward(outbox, lost, term)
+        assert outbox.take_lost(term + 1) == [lost]
+        assert lost.is_suspect == is_suspect
+
+
 # -- the leader ---------------------------------------------------------------------------
 
 
@@ -257,3 +290,100 @@ def test_own_and_forwarded_batches_run_in_the_order_of_their_arrival() -> None:
     add_forwarded(queue, b"3")
     add(queue, Sink(), 0, b"4")
     assert take_names(queue) == [b"1", b"2", b"3", b"4"]
+
+
+@pytest.mark.parametrize("notice", [ForwardedBatch(), ForwardedBatch(disconnected_ids=[1])])
+def test_a_follower_cancels_only_its_own_writes(notice: ForwardedBatch) -> None:
+    """Clients of different nodes can have the same id."""
+    queue = new_queue()
+    add(queue, Sink(1), 0, b"own")
+    add_forwarded(queue, b"canceled")
+    queue.add_forwarded(5, Origin(3, INCARNATION, 1), only(b"other"), size_bytes=10)
+    queue.add_forwarded(5, Origin(2, INCARNATION, 2), notice, size_bytes=10)
+    assert take_names(queue) == [b"own", b"other"]
+
+
+def test_a_rotated_forwarded_batch_does_not_count_as_local_memory() -> None:
+    """It is never answered here, so it would be kept forever."""
+    queue = new_queue()
+    batch = ForwardedBatch([SubBatch(0, [[b"a"], [b"b"], [b"c"]])], [(1, 0, 2), (2, 0, 1)])
+    queue.add_forwarded(5, Origin(2, INCARNATION, 1), batch, size_bytes=10)
+    queue.end_time_slice(next(queue.oldest(1)).cut(1))
+    queue.rotate()
+    assert take_names(queue) == [b"c", b"b"]
+    assert queue.maybe_make_space(0)
+
+
+# -- unresponsive origins -----------------------------------------------------------------
+
+
+class Leader:
+    """An inbox and its write queue."""
+
+    def __init__(self) -> None:
+        self.inbox, self.queue = ForwardInbox(), new_queue()
+        self._now_ns = 0
+
+    def receive(self, sent: Forward) -> None:
+        batch = self.inbox.take(sent)
+        self.inbox.on_contact(sent, self.queue)
+        if batch is not None:
+            origin = Origin(sent.sender, sent.incarnation, sent.number)
+            self.queue.add_forwarded(sent.term, origin, batch, size_bytes=10)
+
+    def pass_second(self) -> None:
+        for _ in range(10):
+            self._now_ns += SECOND_NS // 10
+            self.inbox.park_unresponsive(self.queue, self._now_ns)
+
+
+def test_only_the_current_writes_of_the_unresponsive_follower_are_parked() -> None:
+    queue = new_queue()
+    queue.add_forwarded(5, Origin(2, INCARNATION, 1), ForwardedBatch(), size_bytes=10)
+    add_forwarded(queue, b"old", term=4)
+    add_forwarded(queue, b"parked")
+    queue.add_forwarded(5, Origin(3, INCARNATION, 1), only(b"other"), size_bytes=10)
+    (parked,) = queue.take_source((2, INCARNATION), 5)
+    assert parked.sub_batches == only(b"parked").sub_batches
+    assert take_names(queue) == [b"other"]
+
+
+@pytest.mark.parametrize(("contact", "names"), [("keepalive", [b"a"]), ("next", [b"a", b"b"]), ("gap", [])])
+def test_parked_writes_run_once_and_first_when_their_origin_responds(
+    contact: str, names: list[bytes]
+) -> None:
+    leader, outbox = Leader(), ForwardOutbox(2, INCARNATION)
+    first, second, third = [forward(outbox, batch_of(name)) for name in (b"a", b"b", b"c")]
+    sent = {"keepalive": outbox.keep_alive(to=1, real_ns=SECOND_NS), "next": second, "gap": third}[contact]
+    assert sent is not None
+    leader.receive(first)
+    for _ in range(2):
+        leader.pass_second()
+        assert not leader.queue.has_any
+        leader.receive(sent)
+        leader.receive(sent)
+    assert take_names(leader.queue) == names
+
+
+@pytest.mark.parametrize(("bytes_max", "resumed_ids"), [(20, [2, 3]), (19, [3]), (0, [3])])
+def test_parked_writes_are_bounded_except_for_the_latest_origin(
+    bytes_max: int, resumed_ids: list[int]
+) -> None:
+    """No write runs after a dropped one."""
+    leader = Leader()
+    for sender in 2, 3:
+        leader.receive(message(1, sender=sender))
+        leader.pass_second()
+    leader.inbox.limit_parked(silence_ns_max=10 * SECOND_NS, bytes_max=bytes_max)
+    for sender in 2, 3:
+        leader.receive(message(2, sender=sender))
+        assert len(take_names(leader.queue)) == (2 if sender in resumed_ids else 0)
+
+
+def test_a_follower_can_forward_after_being_idle_for_long() -> None:
+    leader = Leader()
+    for number in 1, 2:
+        leader.receive(message(number))
+        assert take_names(leader.queue) == [b"x"]
+        leader.pass_second()
+        leader.inbox.limit_parked(silence_ns_max=0, bytes_max=0)

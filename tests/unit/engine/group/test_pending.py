@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -146,3 +147,43 @@ def test_a_batch_can_be_split_between_any_two_commands(count: int) -> None:
     rest.reject()
     assert one.notifications == [(5, "refused", b"a"), (6, "refused", b"b")]
     assert other.notifications == [(0, "refused", b"c"), (1, "refused", b"d")]
+
+
+@pytest.mark.parametrize(
+    "close",
+    [
+        PendingBatch.detach_entry,
+        lambda batch: batch.sort(list),
+        lambda batch: batch.take({1: 1}),
+        lambda batch: batch.set_loading(is_loading=True),
+    ],
+    ids=["retried", "sorted", "split", "prefetched"],
+)
+def test_a_batch_in_progress_accepts_no_more_commands(close: Callable[[PendingBatch], object]) -> None:
+    queue = new_queue()
+    add(queue, Sink(1), 0, b"a")
+    close(batch := add(queue, Sink(2), 0, b"b"))
+    assert add(queue, Sink(3), 0, b"c") is not batch
+
+
+def test_a_write_does_not_join_a_batch_that_has_left_the_queue() -> None:
+    queue = new_queue()
+    add(queue, Sink(), 0, b"a")
+    queue.pop_all()
+    assert add(queue, Sink(), 1, b"b") is queue.first(1)
+
+
+def test_a_split_batch_describes_its_first_remaining_command() -> None:
+    """Also if no command of the first database remains."""
+    queue = new_queue()
+    add(queue, Sink(1), 0, b"a")
+    batch = add(queue, Sink(2), 0, b"b", db=1)
+    batch.on_first_write(0, lambda _, command: command)
+    assert (batch.take({1: 1}).oldest, batch.oldest) == ([b"a"], [b"b"])
+
+
+def test_a_batch_without_clients_uses_nobodys_turn() -> None:
+    """An entry can end with a follower's cancellation."""
+    queue = new_queue()
+    queue.end_time_slice(PendingBatch(0))
+    assert queue.served is None

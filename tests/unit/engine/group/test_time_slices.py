@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from raftkv.engine.group import proposer
-from raftkv.engine.group.time_slices import STEP_COMMANDS
+from raftkv.engine.group.time_slices import LONG_PIPELINE_COUNT, STEP_COMMANDS, LongPipelines
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
 from tests.support.driven.stepping import (
@@ -21,6 +21,7 @@ from tests.support.driven.stepping import (
     with_slow_scripts,
 )
 from tests.support.effort import seeds
+from tests.unit.engine.group.queues import Sink, add, new_queue
 
 
 @pytest.mark.sampled
@@ -328,3 +329,11 @@ def test_no_write_overtakes_a_parked_one() -> None:
 
 def test_no_write_follows_a_dropped_one() -> None:
     assert write_after_a_freeze(6000) < PUSHES_COUNT
+
+
+def test_a_long_pipeline_is_sliced_in_a_shared_batch_and_later_forgotten() -> None:
+    pipelines, queue = LongPipelines(), new_queue()
+    add(queue, Sink(1), 0, *[b"a"] * (LONG_PIPELINE_COUNT + 1))
+    assert pipelines.begin_batch(add(queue, Sink(2), 0, b"b"), 0) is not None
+    assert pipelines.begin_batch(add(new_queue(), Sink(2), 1, b"b"), 3_000_000_000) is None
+    assert pipelines.by_client == {}
