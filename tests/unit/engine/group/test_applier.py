@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.group import proposer
+from raftkv.engine.storage.errors import WriteStalled
 from raftkv.raft.types import EntryId
 from tests.support.driven.cluster import Client, Cluster, cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -119,3 +121,48 @@ def test_a_follower_collects_small_entries_until_a_tick_a_read_or_a_large_entry(
         assert core.last_applied <= core.commit_index - 3
         end()
         assert core.last_applied == core.commit_index
+
+
+def test_a_write_is_pending_until_its_rows_are_stored() -> None:
+    """A graceful shutdown waits for it. RocksDB can refuse a write without reporting a stall."""
+    node = single_node()
+    client = node.connect()
+
+    def refuse() -> None:
+        raise WriteStalled
+
+    node.rows.on_write = refuse
+    client.send("INCR k")
+    node.cluster.run(30)
+    assert (client.replies(), node.group.has_pending) == ([], True)
+    node.rows.on_write = lambda: None
+    node.cluster.run(10)
+    assert (client.replies(), node.group.has_pending) == ([1], False)
+    assert node.group.is_caught_up
+
+
+def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
+    cluster = three_nodes()
+    follower = cluster[2]
+    applier = follower.group.applier
+    follower.rows.is_stalled = True
+    applier.stall()
+    cluster[1].ask("INCR k")
+    cluster.run(20)
+    assert (applier.awaits_snapshot, applier.is_state_readable) == (True, False)
+    cluster.isolate(2)
+    cluster[1].ask("INCR k")
+    cluster.heal()
+    cluster[1].copies.send_to(2)
+    assert (applier.awaits_snapshot, applier.is_state_readable, applier.is_stalled) == (False, True, False)
+    assert follower.ask("READONLY", "GET k") == [b"OK", b"2"]
+
+
+def test_an_election_changes_neither_the_stored_members_nor_the_rows() -> None:
+    cluster = three_nodes()
+    cluster.tell_addresses()
+    store = cluster[1].rows
+    before = store.applied.membership, dict(store.rows)
+    cluster.elect(2)
+    assert (store.applied.membership, store.rows) == before
+    assert COMPARISON_ROW not in store.rows

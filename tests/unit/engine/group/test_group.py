@@ -13,6 +13,7 @@ from raftkv.engine.group.batching import LONE_BATCHES_MIN
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.raft.codec import decode
+from raftkv.raft.types import Heartbeat, ReadIndexReply
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.resp.replies import Error, Reply
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, Node, single_node, three_nodes
@@ -265,6 +266,21 @@ def test_a_follower_reads_by_the_clock_of_its_leader() -> None:
     assert client.replies() == [None]
 
 
+def test_a_follower_takes_the_time_only_from_a_serving_leader() -> None:
+    """Not from a deposed leader, a heartbeat without a time, or a rejected ReadIndex request."""
+    node = three_nodes()[2]
+    term = node.core.current_term
+    now_ms = node.group.now_ms() + 5000
+    for message in (
+        Heartbeat(term, 1, 2, leader_commit=0, round=1, time_ms=now_ms),
+        Heartbeat(term - 1, 3, 2, leader_commit=0, round=1, time_ms=1),
+        Heartbeat(term, 1, 2, leader_commit=0, round=1, time_ms=0),
+        ReadIndexReply(term, 1, 2, context=1, read_index=0, leader_commit=0, time_ms=1),
+    ):
+        node.group.on_messages([message])
+        assert node.group.now_ms() == now_ms
+
+
 def test_a_read_times_out_if_an_expiry_never_commits() -> None:
     """request_timeout_ms: the error is definite, because it is a read."""
     cluster = three_nodes(request_timeout_ms=300)
@@ -464,6 +480,30 @@ def test_a_stopped_group_does_nothing() -> None:
     cluster.settle()
     assert node.disk.last_index == written
     assert not node.loop.run_once()
+
+
+def test_a_stopped_group_ignores_messages_snapshots_and_ticks() -> None:
+    cluster = three_nodes()
+    node = cluster[2]
+    before = node.core.last_index, node.group.deadline_clock.now_ns
+    node.group.stop()
+    cluster[1].ask("SET a 1")
+    cluster[1].copies.send_to(2)
+    node.clock.advance(10)
+    node.group.on_tick()
+    assert (node.core.last_index, node.group.deadline_clock.now_ns) == before
+
+
+@pytest.mark.parametrize("is_syncing", [False, True])
+def test_a_stopped_group_abandons_its_scheduled_work(is_syncing: bool) -> None:
+    node = single_node(batch_wait_ms=0.0)
+    node.connect().send("SET a 1")
+    if is_syncing:
+        node.loop.run_once()
+    before = node.disk.last_index, node.core.persisted_index
+    node.group.stop()
+    node.cluster.settle()
+    assert (node.disk.last_index, node.core.persisted_index) == before
 
 
 def test_state_is_flushed_at_the_command_limit() -> None:
