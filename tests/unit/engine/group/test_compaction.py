@@ -240,3 +240,22 @@ def test_a_transfer_cancels_the_defragmentation(transfer: str) -> None:
     later = group.compactor.defragment()
     jobs.pop()()
     assert later() == Succeeded(0)
+
+
+@pytest.mark.parametrize("is_low", [False, True])
+def test_compactions_do_not_pile_up_behind_a_slow_one(is_low: bool) -> None:
+    group, jobs = Group(), []
+    group.submit = lambda job, _on_done: jobs.append(job)
+    group.is_low = is_low
+    for group.tombstones_count in 1, 2, 3:
+        group.pass_second()
+    assert len(jobs) == 1
+
+
+def test_a_defragmentation_may_take_longer_than_a_second() -> None:
+    group, jobs = Group(), []
+    group.submit = lambda job, on_done: jobs.append(lambda: on_done(job()))
+    outcome = group.compactor.defragment()
+    group.pass_second()
+    jobs.pop()()
+    assert outcome() == Succeeded(0)

@@ -42,3 +42,12 @@ def test_removal_keeps_up_with_any_rate_of_writes(monkeypatch: pytest.MonkeyPatc
         node.cluster.run(10)
         counts += node.ask("DBSIZE")
     assert max(counts) <= 300
+
+
+def test_writes_resume_once_nothing_is_left_to_remove() -> None:
+    budget = RemovalBudget()
+    budget.on_removed(128, 256, 1, has_more=True)
+    budget.on_written(10_000)
+    assert budget.blocks_writes
+    budget.on_removed(1000, 2, 1, has_more=False)
+    assert not budget.blocks_writes

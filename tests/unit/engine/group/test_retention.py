@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.group import retention
-from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
+from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX, LogHolds
 from raftkv.engine.group.retention import LogRetention
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import FOLLOWER
@@ -114,6 +114,14 @@ def test_a_tail_of_bytes_stays_in_the_log() -> None:
     assert group.flush_at(30) == [16]
     assert group.flush_at(31) == []
     assert group.flush_at(60) == [31]
+
+
+def test_nothing_is_dropped_while_the_state_is_corrupt() -> None:
+    """The log may be the only good copy."""
+    group = Group()
+    group.flush_at(20)
+    group.corruption = "bad block"
+    assert group.flush_at(40) == []
 
 
 def test_only_what_is_durable_in_the_state_is_dropped() -> None:
@@ -304,3 +312,15 @@ def test_a_follower_that_catches_up_receives_no_more_than_it_can_apply() -> None
     assert leader.core.replicated_index == follower.core.last_index, "it still counts as an active reader"
     follower.rows.is_stalled = False
     cluster.run_until(lambda: follower.core.last_applied == leader.core.last_index)
+
+
+@pytest.mark.parametrize(
+    ("applied_index", "age_ms", "lag_ms"), [(7, 500, 0), (8, 500, 500), (7, 31_000, 31_000)]
+)
+def test_a_backup_lags_if_it_lacks_entries_or_its_agent_is_silent(
+    applied_index: int, age_ms: int, lag_ms: int
+) -> None:
+    holds = LogHolds(DrivenClock())
+    holds.on_archived(7, 1000, now_ms=1000)
+    holds.on_second()
+    assert holds.lag_ms(applied_index, 1000 + age_ms) == lag_ms

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.engine.group.ticker import Interval
+from raftkv.engine.group.ticker import NEVER_NS, Interval, Ticker
 from raftkv.raft.types import FOLLOWER
 from tests.support.clock import MILLISECOND, DrivenClock
 from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_node, three_nodes
@@ -102,6 +102,14 @@ def test_work_that_begins_without_input_ends_the_idle_period() -> None:
     assert not cluster[1].group.ticker.is_idle
 
 
+def test_a_node_is_not_idle_while_a_forwarded_write_may_need_resending() -> None:
+    cluster = idle_cluster()
+    cluster.cut.add((2, 1))
+    cluster[2].connect_standalone().ask("SET a 2")
+    cluster.run(50)
+    assert not cluster[2].group.ticker.is_idle
+
+
 # -- the clock ------------------------------------------------------------------------------------
 
 
@@ -137,3 +145,19 @@ def test_an_interval_keeps_its_rate_and_skips_missed_periods() -> None:
         clock.advance(ms)
         answers.append(interval.maybe_advance())
     assert answers == [False, True, False, True, True, False, True]
+
+
+def test_only_the_first_tick_after_an_idle_period_discounts_it() -> None:
+    """Otherwise later stalls would be overlooked. A node is never idle during a tick."""
+    clock, seen = DrivenClock(), []
+    ticker = Ticker(clock)
+    ticker.start(
+        lambda: seen.append((ticker.is_idle, ticker.idle_ns)),
+        next_due_ns=lambda: NEVER_NS,
+        set_timer=lambda _: None,
+        run=lambda tick: tick(),
+    )
+    for event in ticker.tick, ticker.on_input, ticker.tick:
+        clock.advance(100)
+        event()
+    assert seen == [(False, 0), (False, 100 * MILLISECOND), (False, 0)]
