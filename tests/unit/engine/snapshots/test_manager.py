@@ -142,6 +142,30 @@ def test_an_aborted_transfer_is_deleted_once_the_node_has_passed_it(
     assert aborted.path.exists() == is_kept
 
 
+def test_the_cleanup_of_aborted_transfers_tolerates_a_missing_manifest(sides: tuple[Side, Side]) -> None:
+    leader, follower = sides
+    snapshot = snapshots.make_snapshot(leader.kv_store, leader.data_dir.snapshots_path)
+    aborted = IncomingSnapshot(follower.data_dir.incoming_path, snapshot.manifest)
+    aborted.path.with_name("0" * len(aborted.path.name)).mkdir()
+    follower.data_dir.remove_received_before(21)
+    assert not aborted.path.exists()
+
+
+def test_a_running_transfer_is_not_deleted_when_the_node_passes_it(sides: tuple[Side, Side]) -> None:
+    leader, follower = sides
+    follower.clock.advance(61_000)
+    leader.manager.send_to(2)
+    leader.jobs.run()
+    for body in leader.taken():
+        follower.manager.on_frame(1, body)
+    follower.jobs.run()
+    (path,) = follower.data_dir.incoming_path.iterdir()
+    fill(follower.kv_store, 21, term=TERM)
+    follower.manager.on_tick()
+    follower.jobs.run()
+    assert path.exists()
+
+
 def test_log_is_retained_while_a_snapshot_is_created_and_sent(sides: tuple[Side, Side]) -> None:
     """Otherwise the follower would need another snapshot afterwards."""
     leader, _ = sides

@@ -97,6 +97,22 @@ def test_frequent_short_stalls_do_not_hide_a_silent_link() -> None:
     run(body)
 
 
+def test_links_to_a_busy_peer_stay_open() -> None:
+    async def body(first: Node, second: Node) -> None:
+        watchdog = watchdog_link(second)
+        await watchdog.wait_until_up()
+        second.transport._timer.cancel()
+        for link in links_of(second).values():
+            link.connection._transport.pause_reading()
+        for _ in range(100):
+            assert watchdog.send(encode(Busy(0, 2, 1)))
+            watchdog.flush()
+            await asyncio.sleep(0.25)
+        assert not failed_channels(first)
+
+    run(body)
+
+
 def test_an_idle_watchdog_does_not_hide_silent_links() -> None:
     async def body(first: Node, second: Node) -> None:
         await watchdog_link(second).wait_until_up()

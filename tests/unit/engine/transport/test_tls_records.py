@@ -212,6 +212,17 @@ def test_the_end_of_the_stream_comes_after_all_records(loop: str, tmp_path: Path
     run_client(loop, tmp_path, "TLSv1.3", body)
 
 
+def test_input_is_discarded_after_write_eof(loop: str, tmp_path: Path) -> None:
+    async def body(client: Client) -> None:
+        echo, chunks = await client.finish(), []
+        echo.data_received = chunks.append
+        echo.transport.write_eof()
+        echo.transport.data_received(client.record(DATA, b"x"))
+        assert (chunks, echo.transport.is_closing()) == ([], False)
+
+    run_client(loop, tmp_path, "TLSv1.3", body)
+
+
 def test_openssl_gets_one_whole_record_at_a_time(loop: str, tmp_path: Path) -> None:
     """The memory of a MemoryBIO never shrinks, so an idle connection would keep that of its largest read."""
 
