@@ -13,6 +13,18 @@ from tests.unit.replica.bank import Bank
 pytestmark = pytest.mark.raftkv_seeds(1)
 
 
+async def test_a_wiped_replica_is_not_ready_before_its_replacement_ends(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank)
+    number = await cluster.leader() % 3 + 1
+    cluster._network.delay_ms = (30, 30)  # the joint configuration lasts for several ticks
+    await cluster.wipe(number)
+    await cluster.restart(number)
+    await cluster[number].ready()
+    suffrages = {each.id: each.suffrage for each in cluster[number].members}
+    assert suffrages == dict.fromkeys({1, 2, 3, 4} - {number}, "voter")
+    assert not cluster[number]._engine.group.core.committed_membership.is_joint
+
+
 @pytest.mark.slow
 async def test_the_next_replica_can_be_wiped_once_the_previous_one_is_ready(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)

@@ -258,6 +258,7 @@ class Socket(asyncio.Transport):
         self.keeps_closing = False
         self.is_paused = False
         self.is_lost = False
+        self.has_sent_eof = False
         self._is_closing = False
         self._is_writing_paused = False
         self._high, self._low = 64 << 10, 16 << 10
@@ -303,6 +304,12 @@ class Socket(asyncio.Transport):
         self.unread += data
         self.peak_bytes = max(self.peak_bytes, len(self.unread))
         self._maybe_pause()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        self.has_sent_eof = True
 
     def _maybe_pause(self) -> None:
         if len(self.unread) > self._high and not self._is_writing_paused:

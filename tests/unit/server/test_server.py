@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from raftkv.server.core.status import master_of
-from tests.support.driven.cluster import info, three_nodes
+from tests.support.driven.cluster import info, single_node, three_nodes
 
 
 def test_the_leader_tracks_follower_progress() -> None:
@@ -187,3 +190,41 @@ def test_config_rewrite_writes_the_file_the_node_was_started_with(tmp_path: Path
     real.write_text("disk_free_min = = 3\n")
     assert "Rewriting config file: " in node.ask("CONFIG REWRITE")[0].args[0]
     assert real.read_text() == "disk_free_min = = 3\n"
+
+
+def test_a_node_is_not_ready_until_it_has_a_leader_and_has_caught_up() -> None:
+    cluster = three_nodes()
+    reason = cluster[2].server.unready_reason
+    cluster.isolate(2)
+    cluster[1].ask("SET a 1")
+    cluster.run_until(lambda: reason() == "no leader")
+    cluster.heal()
+    cluster.cut.add((2, 1))
+    cluster.run_until(lambda: reason() != "no leader")
+    assert reason() == "catching up"
+    cluster.heal()
+    cluster.run_until(lambda: not reason())
+
+
+@pytest.mark.parametrize("reason", ["stopping", "state corrupt", "quarantined"])
+def test_a_node_that_cannot_serve_is_not_ready(reason: str) -> None:
+    node = single_node()
+    assert node.server.unready_reason() == ""
+    node.server.is_stopping = reason == "stopping"
+    node.rows.corruption = "bad block" if reason == "state corrupt" else ""
+    node.group.applier.is_state_readable = reason != "quarantined"
+    assert node.server.unready_reason() == reason
+
+
+def test_a_removed_node_is_not_ready() -> None:
+    cluster = three_nodes()
+    cluster.run(100)
+    cluster[1].connect().send("RAFT REMOVE 3")
+    cluster.run_until(lambda: 3 not in cluster[3].core.membership.member_ids)
+    assert cluster[3].server.unready_reason() == "not a member"
+
+
+def test_a_corrupt_member_is_not_ready_for_redirected_clients() -> None:
+    (member,) = single_node().server.status().members
+    assert member.is_ready
+    assert not replace(member, is_corrupt=True).is_ready

@@ -166,6 +166,17 @@ def test_ordinary_requests_and_replies_do_not_wait_for_slow_subscribers(subscrib
     assert not any(subscriber.is_closed for subscriber in subscribers)
 
 
+def test_a_large_request_cannot_borrow_the_headroom() -> None:
+    node = small_node()
+    fill_with_messages(node, 10)
+    writer = Peer(node, [[b"SET", b"k", bytes(900 * KB)]])
+    for _ in range(40):
+        writer.step()
+        node.cluster.run(10)
+    assert writer.client.held_bytes <= BUDGET_BYTES // 6
+    assert writer.unsent
+
+
 def test_unread_ordinary_replies_are_bounded_and_do_not_delay_an_ordinary_request() -> None:
     node = small_node()
     node.ask([b"SET", b"a", bytes(100 * KB)])

@@ -9,7 +9,8 @@ from raftkv.server.core.checks import IMPORTING, first_refusal, not_served
 from raftkv.server.core.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, Error, Reply
 from tests.support.executor import Replica, transaction
 
-SET = [b"SET", b"key", b"value"]
+#: In lowercase, because a new command table runs no other spelling in bulk.
+SET = [b"set", b"key", b"value"]
 BEGIN_IMPORT = [b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb"]
 END_IMPORT = [b"RAFT", b"IMPORT", b"END", b"id"]
 

@@ -245,3 +245,12 @@ def test_the_standalone_port_has_channels_of_all_shards_but_no_shard_channels() 
         True
     ] * 3
     assert messages(listener) == [b"1"]
+
+
+def test_a_script_of_a_tracking_client_may_publish() -> None:
+    shards = Shards(nodes_count=1)
+    client = shards.leader(1).connect()
+    client.ask("HELLO 3", "CLIENT TRACKING ON")
+    assert client.ask("EVAL redis.call('get','t');return(redis.call('publish','c','m')) 1 t") == [0]
+    shards.ask(1, "SET t 1")
+    assert client.replies() == [[b"invalidate", [b"t"]]]

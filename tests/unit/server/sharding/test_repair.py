@@ -58,6 +58,12 @@ def test_a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     shards.assert_clean()
 
 
+def test_a_restored_shard_is_not_ready_before_its_repair() -> None:
+    shards = filled()
+    restore(shards, 1, back_up(shards, 1))
+    assert shards.leader(1).server.unready_reason() == "waiting for raftkv shard repair"
+
+
 def test_a_copy_does_not_list_the_original_before_its_repair() -> None:
     shards = filled()
     restore(shards, 2, back_up(shards, 2))

@@ -435,3 +435,12 @@ def test_a_restored_shard_1_reuses_no_acl_version() -> None:
     node.rows.rows[layout.USERS_SUMMARY_ROW] = backup
     shards.ask(1, "ACL SETUSER admin on +@all")
     assert node.server.users.by_name[b"admin"].acl_version != lost_version
+
+
+def test_a_shard_that_is_short_of_disk_space_still_copies_the_users() -> None:
+    shards = Shards(nodes_count=1)
+    proposer = shards.leader(2).group.proposer
+    proposer.limit_to_space(may_add=False, accepts_forwards=True, write_bytes_max=0)
+    proposer.limit_to_space = lambda **_: None
+    assert ask(shards, shards.leader(1), "ACL SETUSER app on") == [b"OK"]
+    assert b"app" in shards.leader(2).server.users.by_name

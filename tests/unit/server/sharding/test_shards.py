@@ -267,6 +267,14 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards.move("t", 2, 1)
 
 
+def test_a_write_does_not_inherit_the_port_of_another_client_in_its_log_entry() -> None:
+    leader = Shards(nodes_count=1).leader(1)
+    standalone, client = leader.connect_standalone(), leader.connect()
+    standalone.ask("SELECT 1")
+    standalone.send("SET a 1")
+    assert client.ask("SET t 1") == [b"OK"]
+
+
 def test_another_shard_stores_nothing_for_a_standalone_client() -> None:
     """A joining node may forward such a write before it has its shard number. No client could read it."""
     shards = Shards(nodes_count=1)

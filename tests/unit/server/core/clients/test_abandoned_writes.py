@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.server.core.clients import thaw
 from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.driven.stepping import SLOW, step, step_until, with_slow_scripts
@@ -110,6 +111,16 @@ def test_a_deposed_leader_answers_its_proposals_that_commit(requests: list[str],
     depose(cluster)
     assert (client.replies(), client.is_closed) == ([reply], True)
     assert cluster.leader.ask("GET k") == [b"new"]
+
+
+def test_the_first_write_of_a_subscriber_is_not_resubmitted() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    client.ask("HELLO 3", "SUBSCRIBE news")
+    cluster.isolate(1)
+    client.send("SET k old")
+    depose(cluster)
+    assert (cluster.leader.ask("GET k"), client.is_closed) == ([b"new"], True)
 
 
 def test_a_subscriber_cannot_finish_its_transaction() -> None:
@@ -252,6 +263,28 @@ def test_a_second_freeze_extends_the_thaw() -> None:
     assert node.ask("GET n") == [None]
 
 
+def test_earlier_thaws_do_not_shorten_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(thaw, "_TICKS_MAX", thaw._TICKS_MIN)
+    node = single_node()
+    for _ in range(2):
+        freeze(node)
+        node.tick()
+        send_and_close(node.connect_standalone())
+    assert node.ask("GET n") == [None]
+
+
+@pytest.mark.parametrize("has_stalled", [False, True])
+def test_a_leader_that_is_deposed_before_its_next_tick_thaws_only_after_a_stall(has_stalled: bool) -> None:
+    node = single_node()
+    node.cluster.run(2000)
+    node.tick()
+    if has_stalled:
+        freeze(node, cpu_ms=500)
+    node.clients.context.thaw.on_deposed()
+    send_and_close(node.connect_standalone())
+    assert node.ask("GET n") == [None if has_stalled else b"1"]
+
+
 def test_a_client_that_cannot_be_read_for_lack_of_memory_is_disconnected() -> None:
     node = single_node(in_flight_bytes_max=3 << 20)
     clients = [node.connect_standalone() for _ in range(3)]
@@ -302,3 +335,15 @@ def test_a_client_that_keeps_sending_while_it_waits_also_gives_up() -> None:
     cluster.heal()
     cluster.run(500)
     assert cluster[1].ask("GET n") == [None]
+
+
+def test_a_half_closed_client_of_a_slow_leader_has_not_given_up() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    node.disk.is_slow = True
+    client.send("INCR n")
+    node.cluster.run(1000)
+    client.end()
+    node.cluster.heal()
+    node.cluster.run(20)
+    assert client.replies() == [1]

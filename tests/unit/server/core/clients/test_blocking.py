@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.driven.cluster import Client, single_node, three_nodes
+from tests.support.wire import error_prefix
 from tests.unit.server.core.clients.conversations import blocked
 
 
@@ -101,6 +102,50 @@ def test_nothing_is_popped_for_a_disconnected_client(leave) -> None:
     node.ask("RPUSH q a")
     assert node.ask("LLEN q") == [1]
     assert not node.executor.listeners.by_key
+
+
+@pytest.mark.parametrize("is_half_closed", [False, True])
+@pytest.mark.parametrize("pop", ["BLPOP q 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"])
+def test_a_stopping_node_hands_out_no_job(pop: str, is_half_closed: bool) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("RPUSH q job", "XADD s 1 f job", "XGROUP CREATE s g 0")
+    cluster[2].clients.context.blocked_keys.close()
+    client = cluster[2].connect_standalone()
+    client.send(pop)
+    if is_half_closed:
+        client.end()
+    cluster.run(50)
+    assert cluster[1].ask("LLEN q", "XPENDING s g - + 1") == [1, []]
+    assert (client.replies(), client.is_closed) == ([], is_half_closed)
+
+
+def test_nothing_is_popped_after_an_outage_for_a_half_closed_connection() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("RPUSH q job")
+    cluster.isolate(2)
+    client = cluster[2].connect_standalone()
+    client.send("BLPOP q 0")
+    client.end()
+    cluster.run(cluster[2].settings.config.election_timeout_ms + 50)
+    cluster.heal()
+    cluster.run_until(lambda: client.is_closed)
+    assert cluster[1].ask("LLEN q") == [1]
+
+
+def test_a_stopping_node_still_runs_a_watched_transaction() -> None:
+    node = single_node()
+    node.clients.context.blocked_keys.close()
+    assert node.ask("WATCH n", "MULTI", "INCR n", "EXEC")[-1] == [1]
+
+
+def test_a_consumer_waits_for_a_leader_only_for_a_limited_time() -> None:
+    cluster = three_nodes(leader_wait_ms=200)
+    cluster.isolate(2)
+    cluster.run_until(lambda: not cluster[2].group.leader_id)
+    client = cluster[2].connect_like_http()
+    client.send("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
+    cluster.run(300)
+    assert [error_prefix(reply) for reply in client.replies()] == ["CLUSTERDOWN"]
 
 
 def test_a_pop_that_was_stuck_in_the_network_takes_nothing() -> None:

@@ -275,3 +275,40 @@ def test_clients_cannot_use_the_reserved_file_descriptors(
     command = [sys.executable, "-c", _PROGRAM, *map(str, (*limits, wanted))]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert tuple(map(int, done.stdout.split())) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "rest", "last_reply"),
+    [
+        (b"MULTI\r\n", b"INCR n\r\nEXEC\r\n", [1]),
+        (b"WATCH n\r\n", b"MULTI\r\nINCR n\r\nEXEC\r\n", [1]),
+        (b"PING\r\n*2\r\n$4\r\nINCR\r\n", b"$1\r\nn\r\n", 1),
+        (b"PING\r\nBLPOP q 0.05\r\n", b"INCR n\r\n", 1),
+    ],
+    ids=["multi", "watch", "partial request", "pending reply"],
+)
+def test_a_stopping_node_ends_the_stream_only_after_the_last_reply(
+    first: bytes, rest: bytes, last_reply: object
+) -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    client.connection.drain_after_reply()
+    client.send_bytes(first)
+    node.cluster.run(20)
+    assert (len(client.replies()), client.socket.has_sent_eof) == (1, False)
+    client.send_bytes(rest)
+    node.cluster.run(100)
+    assert (client.replies()[-1], client.socket.has_sent_eof) == (last_reply, True)
+
+
+def test_a_draining_connection_stays_open_for_its_proposed_pop() -> None:
+    node = single_node()
+    node.ask("RPUSH q job")
+    client = node.connect_standalone()
+    node.disk.is_slow = True
+    assert client.ask("BLPOP q 0") == []
+    client.connection.drain()
+    assert not client.connection.client.is_finished
+    node.cluster.heal()
+    node.cluster.run(20)
+    assert client.replies() == [[b"q", b"job"]]

@@ -29,6 +29,16 @@ def test_repeated_request_gets_the_first_reply_at_every_node() -> None:
     assert talk(cluster[2], "GET n", "TTL a") == [b"2", 60]
 
 
+def test_each_client_of_a_log_entry_gets_the_saved_reply_in_its_own_protocol() -> None:
+    node = single_node()
+    clients = node.connect_standalone(), node.connect_standalone()
+    clients[1].ask("HELLO 3")
+    for client in clients:
+        client.send("ONCE a 60 LPOP missing")
+    node.cluster.settle()
+    assert [client.take() for client in clients] == [b"$-1\r\n", b"_\r\n"]
+
+
 def test_write_runs_again_after_its_record_has_expired() -> None:
     node = single_node()
     assert talk(node, "ONCE a 1 INCR n") == [1]

@@ -290,3 +290,11 @@ def test_the_lost_writes_of_a_disconnected_client_do_not_reach_the_next_leader()
     assert moved.ask("MGET k n") == [[b"new", b"1"]]
     assert staying.replies() == [1, b"1", 2]
     assert (leaving.take(), leaving.is_closed) == (b"", True)
+
+
+def test_an_unavailable_node_closes_its_sentinel_and_standalone_connections() -> None:
+    cluster = three_nodes(with_sentinel=True)
+    clients = cluster[2].connect_sentinel(), cluster[2].connect_standalone(), cluster[2].connect()
+    cluster.isolate(2)
+    cluster.run_until(lambda: cluster[2].clients.context.is_unavailable)
+    assert [client.is_closed for client in clients] == [True, True, False]

@@ -58,6 +58,41 @@ def test_counts_recover_from_lost_reports_and_receipts() -> None:
         assert in_script(cluster[1], query)[1::2] == list(map(add, second, third))
 
 
+def test_followers_keep_counting_each_others_idle_subscribers() -> None:
+    cluster = three_nodes()
+    cluster[2].connect().ask("SUBSCRIBE c")
+    for _ in range(13):
+        for node in cluster.nodes.values():
+            node.server.on_second()
+        assert list(cluster[3].server.reported_subscriptions.topics[0]) == [b"c"]
+        cluster.run(10)
+
+
+def test_a_lost_report_is_repeated() -> None:
+    cluster = three_nodes()
+    cluster.run(100)
+    client = cluster[2].connect()
+    client.send("SUBSCRIBE c")
+    cluster.iterate()
+    assert cluster.published
+    cluster.published.clear()
+    cluster.run_seconds(1)
+    assert client.ask() == [[b"subscribe", b"c", 1]]
+    assert in_script(cluster[1], "PUBLISH c m") == 1
+
+
+def test_a_lost_report_of_the_last_disconnect_is_repeated() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect()
+    client.ask("SUBSCRIBE c")
+    client.connection.kill()
+    while cluster.iterate():
+        cluster.published.clear()
+    assert in_script(cluster[1], "PUBLISH c m") == 1
+    cluster.run_seconds(1)
+    assert in_script(cluster[1], "PUBLISH c m") == 0
+
+
 def test_nothing_is_reported_without_subscribers() -> None:
     cluster = three_nodes()
     cluster[2].connect().ask("SUBSCRIBE c")

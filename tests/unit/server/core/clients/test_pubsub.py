@@ -189,12 +189,67 @@ def test_held_messages_count_toward_the_output_limit() -> None:
         assert client.is_closed is is_closed
 
 
+@pytest.mark.parametrize("requests", [["PUBLISH c m"], ["INCR n"], ["MULTI", "PUBLISH c m", "EXEC"]])
+def test_a_write_waits_until_the_leader_counts_its_clients_subscription(requests: list[str]) -> None:
+    cluster = three_nodes()
+    client = subscriber(cluster[2], "HELLO 3")
+    without_receipts(cluster)
+    last_index = cluster[1].core.last_index
+    assert client.ask("SUBSCRIBE c", *requests) == []
+    assert cluster[1].core.last_index == last_index
+
+
+@pytest.mark.parametrize("first", ["INCR n", "SUBSCRIBE a"])
+@pytest.mark.parametrize("channel", ["b", "__redis__:invalidate"])
+def test_a_confirmation_does_not_overtake_an_earlier_reply(first: str, channel: str) -> None:
+    client = three_nodes()[2].connect_standalone()
+    _, second = client.ask(first, f"SUBSCRIBE {channel}")
+    assert second[:2] == [b"subscribe", channel.encode()]
+
+
+def test_a_subscriber_may_disconnect_before_its_confirmation() -> None:
+    cluster = three_nodes()
+    leaving = cluster[2].connect_standalone()
+    leaving.send("SUBSCRIBE c")
+    leaving.connection.kill()
+    assert cluster[2].ask("SUBSCRIBE c") == [[b"subscribe", b"c", 1]]
+
+
+def test_a_command_behind_a_publish_is_checked_on_its_own() -> None:
+    node = single_node()
+    node.ask("ACL SETUSER app on nopass allchannels +publish")
+    client = subscriber(node, "AUTH app any")
+    count, refusal = client.ask("PUBLISH c m", "SET k v")
+    assert (count, error_prefix(refusal)) == (0, "NOPERM")
+
+
 def test_a_confirmation_waits_for_the_request_timeout_at_most() -> None:
     cluster = three_nodes(request_timeout_ms=500)
     without_receipts(cluster)
     client = subscriber(cluster[2])
     cluster.run(600)
     assert (client.take(), client.is_closed) == (b"", True)
+
+
+def test_new_subscribers_do_not_postpone_the_timeout_of_a_confirmation() -> None:
+    cluster = three_nodes(request_timeout_ms=500)
+    without_receipts(cluster)
+    client = subscriber(cluster[2])
+    for number in range(6):
+        subscriber(cluster[2], f"SUBSCRIBE {number}")
+        cluster.run(100)
+    assert client.is_closed
+
+
+def test_confirmations_that_need_separate_receipts_all_arrive_and_end_the_timeout() -> None:
+    cluster = three_nodes(request_timeout_ms=200)
+    cluster.run(50)
+    client = cluster[2].connect_standalone()
+    client.send("SUBSCRIBE a")
+    cluster.iterate()
+    assert client.ask("SUBSCRIBE b") == [[b"subscribe", b"a", 1], [b"subscribe", b"b", 2]]
+    cluster.run(300)
+    assert not client.is_closed
 
 
 def test_a_confirmation_survives_a_failover() -> None:
@@ -206,6 +261,50 @@ def test_a_confirmation_survives_a_failover() -> None:
 
 
 # -- delivery -----------------------------------------------------------------------------------
+
+
+def test_a_backlog_delays_a_client_that_publishes_in_transactions() -> None:
+    node = single_node()
+    subscriber(node)
+    publisher = node.connect_standalone()
+    node.clock.step_ns = 100_000
+    node.server.pubsub.deliver([(False, b"c", bytes(2000))] * 1000)
+    publisher.send("MULTI", "PUBLISH c m", "EXEC")
+    assert publisher.connection.client.blocked_reason is not None
+    assert publisher.ask() == [b"OK", b"QUEUED", [1]]
+
+
+def test_a_delivery_that_takes_several_rounds_reaches_every_subscriber(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftkv.server.core.clients.pubsub._ROUND_COST", 1)
+    node = single_node()
+    clients = [subscriber(node, f"PSUBSCRIBE [c{number}]") for number in range(5)]
+    node.server.pubsub.deliver([(False, b"c", b"m")])
+    for leaving in clients[1:-1]:
+        leaving.connection.kill()
+    node.cluster.settle()
+    assert texts(clients[0]) == texts(clients[-1]) == [b"m"]
+
+
+@pytest.mark.parametrize(("protocol", "marker"), [(2, b"*"), (3, b">")])
+def test_a_message_has_the_protocol_of_its_subscriber(protocol: int, marker: bytes) -> None:
+    node = single_node()
+    client = subscriber(node, f"HELLO {protocol}", "SUBSCRIBE c")
+    node.ask("PUBLISH c m")
+    assert client.take() == marker + b"3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nm\r\n"
+
+
+def test_no_message_follows_a_reset() -> None:
+    node = single_node()
+    client = subscriber(node, "SUBSCRIBE c", "RESET")
+    assert (node.ask("PUBLISH c m"), client.take()) == ([0], b"")
+
+
+def test_the_size_limit_of_a_message_includes_its_channel(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.server.core.commands.connection.pubsub.MESSAGE_BYTES_MAX", 4)
+    count, error = single_node().ask("PUBLISH c 123", "PUBLISH c 1234")
+    assert (count, error_prefix(error)) == (0, "ERR")
 
 
 def test_a_backlog_delays_publishers_for_one_turn_and_no_other_writes() -> None:

@@ -316,6 +316,15 @@ def test_an_entry_ends_when_its_time_is_up() -> None:
     assert first_entry_count(slowed(Replica(), 1), [INCR] * 100) <= FULL_ENTRY_NS // 1_000_000
 
 
+@pytest.mark.parametrize(("name", "first_count"), [(b"append", 1), (b"set", 2)], ids=["alone", "bulk"])
+def test_a_full_entry_takes_no_further_bulk_run(
+    monkeypatch: pytest.MonkeyPatch, name: bytes, first_count: int
+) -> None:
+    monkeypatch.setattr("raftkv.server.core.executor.runner.FULL_ENTRY_BYTES", 5000)
+    commands = [[name, key, bytes(6000 // first_count)] for key in names(first_count)]
+    assert first_entry_count(Replica(), [*commands, *[words("incr a")] * 2]) == first_count
+
+
 def test_pipelined_sets_let_their_entry_end_when_they_replace_large_values() -> None:
     """Replacing a value reads it, if it is in the row of its key."""
     replica, answer = Replica(cache_bytes_max=0), Answer(None)

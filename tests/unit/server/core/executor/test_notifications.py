@@ -29,6 +29,13 @@ def received(client: Client) -> list[bytes]:
     return [message[3] for message in client.replies()]
 
 
+def test_each_of_several_pipelined_writes_has_its_event() -> None:
+    node = single_node()
+    client = subscribed(node)
+    node.connect_standalone().ask("set a 1", "set b 1", "rpush l a", "rpush l b")
+    assert received(client) == [b"set", b"set", b"rpush", b"rpush"]
+
+
 def test_a_write_must_declare_its_event() -> None:
     with pytest.raises(AssertionError, match="needs an event"):
         command("new", 1, lambda *_: None, "write")
