@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import pytest
 from aiohttp import ClientSession
 
+from raftkv.server.http.caller import Caller, HttpError
+from tests.support.driven.cluster import single_node
 from tests.support.ports import free_ports
 from tests.support.wire import LOOPBACK
 from tests.unit.server.running import call, running_node
@@ -40,5 +45,48 @@ def test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome(tmp_path: Path)
                 async with session.post(url, json=[command, "big"]) as response:
                     assert response.status == status
             assert await call(node.config.port, "EXISTS", "big") == 0
+
+    asyncio.run(run())
+
+
+def test_a_deposed_leader_does_not_run_a_request_that_was_still_arriving(tmp_path: Path) -> None:
+    (http_port,) = free_ports(1)
+    body = b'["INCR", "n"]'
+
+    async def run() -> None:
+        async with running_node(tmp_path, http_port=http_port) as node:
+            reader, writer = await asyncio.open_connection(LOOPBACK, http_port)
+            writer.write(
+                b"POST /v1/commands HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+                b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
+            )
+            await reader.readuntil(b"100 Continue\r\n\r\n")
+            for listener in node._deposed_listeners:
+                listener()
+            writer.write(body)
+            assert await reader.readline() == b"HTTP/1.1 503 Service Unavailable\r\n"
+            writer.close()
+            assert await call(node.config.port, "EXISTS", "n") == 0
+
+    asyncio.run(run())
+
+
+def test_a_proposed_write_has_an_unknown_outcome_if_a_stopping_node_closes_its_connection() -> None:
+    node = single_node()
+    node.disk.is_slow = True
+    http: Any = SimpleNamespace(
+        is_retired=False, progress_bytes=0, wait_for_time_slice=lambda: asyncio.sleep(0)
+    )
+
+    async def run() -> None:
+        caller = Caller(node.server, http, node.connect().socket)
+        write = asyncio.create_task(caller.call(b"INCR", b"n"))
+        while not (node.group.has_pending or write.done()):
+            await asyncio.sleep(0)
+            node.cluster.settle()
+        node.server.is_stopping = True
+        caller.close()
+        with pytest.raises(HttpError, match=r"^UNKNOWN"):
+            await write
 
     asyncio.run(run())

@@ -254,3 +254,11 @@ def test_a_script_of_a_tracking_client_may_publish() -> None:
     assert client.ask("EVAL redis.call('get','t');return(redis.call('publish','c','m')) 1 t") == [0]
     shards.ask(1, "SET t 1")
     assert client.replies() == [[b"invalidate", [b"t"]]]
+
+
+def test_a_shard_message_does_not_reach_the_plain_channel_on_another_shard() -> None:
+    shards = Shards(nodes_count=1)
+    client = subscriber(shards.leader(2), "SUBSCRIBE t")
+    assert shards.ask(1, "SPUBLISH t shard", "PUBLISH t plain") == [0, 0]
+    shards.run(50)
+    assert messages(client) == [b"plain"]

@@ -12,6 +12,7 @@ import pytest
 from raftkv.engine.system import IS_LINUX
 from raftkv.engine.transport.acceptor import BoundPort, bind_port
 from raftkv.engine.transport.resolver import Resolver
+from raftkv.replica.virtual_time import VirtualLoop
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
 
@@ -312,3 +313,15 @@ def test_a_draining_connection_stays_open_for_its_proposed_pop() -> None:
     node.cluster.heal()
     node.cluster.run(20)
     assert client.replies() == [[b"q", b"job"]]
+
+
+@pytest.mark.parametrize(
+    ("pop", "seconds"), [("BLPOP q 0", 1), ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", 1), ("LPOP q", 0)]
+)
+def test_a_shutdown_gives_a_blocking_consumer_time_to_record_its_job(pop: str, seconds: int) -> None:
+    node = single_node()
+    node.ask("RPUSH q job", "XADD s 1 f job", "XGROUP CREATE s g 0", pop)
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        began = runner.get_loop().time()
+        runner.run(node.clients.wait_for_consumers())
+        assert round(runner.get_loop().time() - began) == seconds

@@ -295,6 +295,12 @@ def test_a_message_has_the_protocol_of_its_subscriber(protocol: int, marker: byt
     assert client.take() == marker + b"3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nm\r\n"
 
 
+def test_a_channel_name_is_listed_only_if_it_has_a_subscriber() -> None:
+    node = single_node()
+    subscriber(node)
+    assert node.ask("PUBSUB CHANNELS c", "PUBSUB CHANNELS d") == [[b"c"], []]
+
+
 def test_no_message_follows_a_reset() -> None:
     node = single_node()
     client = subscriber(node, "SUBSCRIBE c", "RESET")
