@@ -148,6 +148,19 @@ def test_a_consumer_waits_for_a_leader_only_for_a_limited_time() -> None:
     assert [error_prefix(reply) for reply in client.replies()] == ["CLUSTERDOWN"]
 
 
+def test_a_pop_that_waits_for_the_write_queue_takes_nothing_once_the_node_stops() -> None:
+    node = single_node()
+    node.ask("RPUSH q job")
+    client = node.connect()
+    node.group.writes.limit_to_space(
+        node.group.writes.disk_pressure, queue_bytes_max=0, write_bytes_max=sys.maxsize
+    )
+    assert client.ask("BLPOP q 0") == []
+    node.clients.context.blocked_keys.close()
+    node.cluster.run_seconds(2)
+    assert node.ask("RPUSH q next") == [2]
+
+
 def test_a_pop_that_was_stuck_in_the_network_takes_nothing() -> None:
     cluster = three_nodes()
     client = blocked(cluster[2])

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import socket
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
+from raftkv.server.rdb.exports import Exports
 from tests.support.driven.cluster import Client, single_node, three_nodes
 from tests.support.driven.stepping import SLOW, at_any_node, step_until, with_slow_scripts
 from tests.support.wire import packed
@@ -135,3 +138,15 @@ def test_a_shutdown_does_not_wait_for_an_http_request_that_will_never_start() ->
     node.cluster.run(50)
     assert paused.connection.is_drained
     assert not answered.connection.is_drained, "its response may still be on the way"
+
+
+def test_a_client_that_stops_reading_its_export_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only one export runs at a time, so it would block all others."""
+    monkeypatch.setattr("raftkv.server.rdb.sync._STALL_NS_MAX", 100_000_000)
+    monkeypatch.setattr(Exports, "is_low_on_space", False)
+    client = single_node().connect()
+    client.socket.is_stuck = True
+    with Path("/dev/zero").open("rb") as endless:
+        monkeypatch.setattr(Exports, "running", lambda *_: nullcontext(endless.fileno()))
+        client.send("REPLCONF rdb-only 1", "SYNC")
+        client.cluster.run_until(lambda: client.is_closed, 2000)

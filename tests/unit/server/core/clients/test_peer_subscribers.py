@@ -68,7 +68,7 @@ def test_followers_keep_counting_each_others_idle_subscribers() -> None:
         cluster.run(10)
 
 
-def test_a_lost_report_is_repeated() -> None:
+def test_a_lost_report_is_repeated_even_if_a_receipt_is_lost_too() -> None:
     cluster = three_nodes()
     cluster.run(100)
     client = cluster[2].connect()
@@ -76,6 +76,9 @@ def test_a_lost_report_is_repeated() -> None:
     cluster.iterate()
     assert cluster.published
     cluster.published.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster[1].links, "send_pubsub", lambda _to, _body: True)
+        cluster.run_seconds(1)
     cluster.run_seconds(1)
     assert client.ask() == [[b"subscribe", b"c", 1]]
     assert in_script(cluster[1], "PUBLISH c m") == 1
