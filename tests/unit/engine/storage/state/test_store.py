@@ -711,3 +711,17 @@ def test_a_canceled_compaction_can_be_repeated(delaying: KvStore) -> None:
     assert len(delaying._table_names()) == 2
     assert delaying.compact(keep_free_bytes=0)
     assert len(delaying._table_names()) == 1
+
+
+def test_a_compaction_runs_until_it_is_canceled(delaying: KvStore) -> None:
+    assert delaying.compact(keep_free_bytes=0, canceled=threading.Event())
+
+
+def test_compactions_stay_off_while_the_disk_has_no_space_for_them(
+    store: KvStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kv_store, "_DELAY_NS_MAX", 0)
+    store.allow_compactions(False)
+    put_and_flush(store, dict(ROWS))
+    assert not store._does_compact
+    assert not store.is_compaction_overdue()
