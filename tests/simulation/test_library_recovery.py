@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -51,3 +52,18 @@ async def test_a_partitioned_replica_writes_no_stale_backup(simulation: Simulati
     with pytest.raises(NotDone):
         await cluster[follower].backup(tmp_path / "stale")
     assert [each.name for each in tmp_path.iterdir()] == ["current"]
+
+
+async def test_an_unlisted_replica_is_ready_as_a_learner(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank, 2)
+    leader = await cluster.leader()
+    other = 3 - leader
+    await cluster[leader].remove(other)
+    await cluster.wipe(other)
+    make = cluster._make
+    unlisted = f"replica{other}:2"
+    cluster._make = lambda *args, **settings: make(*args, **settings | {"address": unlisted})
+    await cluster.restart(other)
+    await cluster[leader].add(unlisted, learner=True)
+    await asyncio.wait_for(cluster[other].ready(), 5)
+    assert [each.suffrage for each in cluster[other].members] == ["voter", "learner"]

@@ -393,3 +393,13 @@ async def test_connections_to_former_members_are_closed(
     assert second.server.clients.connected_count
     await world.cli("shard", "remove", "2", node=first)
     await world.until(lambda: not second.server.clients.connected_count, "the agent has disconnected")
+
+
+@scenario
+async def test_an_agent_exits_promptly_at_sigterm(world: World) -> None:
+    (node,) = await world.bootstrap("a")
+    agent = Agent(world, node)
+    await world.until(agent.ready_file.exists)
+    agent.process.send_signal(signal.SIGTERM)
+    await world.until(lambda: not agent.process.is_alive, "the agent has exited", seconds=5)
+    assert agent.process.returncode == 0

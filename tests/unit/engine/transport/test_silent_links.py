@@ -134,3 +134,11 @@ def test_a_silent_link_is_redialed_on_every_network(with_any_net: WithNet) -> No
         await eventually(lambda: is_linked(first, second))
 
     with_any_net(body)
+
+
+def test_a_closed_transport_stops_checking_its_links() -> None:
+    async def body(first: Node, _second: Node) -> None:
+        await first.transport.close()
+        assert first.transport._timer.cancelled()
+
+    run(body)

@@ -725,3 +725,33 @@ def test_compactions_stay_off_while_the_disk_has_no_space_for_them(
     put_and_flush(store, dict(ROWS))
     assert not store._does_compact
     assert not store.is_compaction_overdue()
+
+
+def test_a_shutdown_ends_a_compaction(delaying: KvStore) -> None:
+    delaying.stop_waiting()
+    assert not delaying.compact(keep_free_bytes=0)
+
+
+def test_the_time_limit_counts_from_the_start_of_the_delay(
+    store: KvStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_ns = kv_store.monotonic_ns() + kv_store._DELAY_NS_MAX
+    monkeypatch.setattr(kv_store, "monotonic_ns", lambda: now_ns)
+    monkeypatch.setattr(kv_store, "should_delay_compactions", lambda *_: True)
+    for _ in range(2):
+        assert not store.is_compaction_overdue()
+        put_and_flush(store, dict(ROWS))
+        now_ns += kv_store._DELAY_NS_MAX // 2
+    assert store.is_compaction_overdue()
+
+
+def test_a_store_that_was_opened_on_a_full_disk_resumes_its_compactions(path: Path) -> None:
+    KvStore(path, create=True).close()
+    full = shutil.disk_usage(path)._replace(free=0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda _: full)
+        store = KvStore(path, create=False)
+    store.allow_compactions(True)
+    put_and_flush(store, dict(ROWS))
+    assert store._does_compact
+    store.close()
