@@ -166,6 +166,36 @@ def test_ordinary_requests_and_replies_do_not_wait_for_slow_subscribers(subscrib
     assert not any(subscriber.is_closed for subscriber in subscribers)
 
 
+@pytest.mark.parametrize("size_bytes", [50 * KB, 100 * KB], ids=["small", "borrowed"])
+def test_lesser_replies_do_not_count_as_progress_of_a_large_one(size_bytes: int) -> None:
+    """They keep waiting and resuming, but the stalled subscribers must still give up their memory."""
+    node = small_node()
+    node.ask([b"SET", b"a", bytes(size_bytes)])
+    fill_with_messages(node, 10)
+    waiting = node.connect_standalone()
+    waiting.send("GET large")
+    readers = [node.connect_standalone() for _ in range(900 * KB // size_bytes)]
+    for _ in range(6):
+        for reader in readers:
+            reader.socket.is_stuck = True
+            reader.ask("GET a")
+        for reader in readers:
+            reader.socket.read_all()
+        node.cluster.run(2000)
+    assert waiting.replies() == [VALUE]
+
+
+def test_a_request_may_borrow_more_than_a_reply() -> None:
+    node = small_node()
+    fill_with_messages(node, 10)
+    writer = Peer(node, [[b"SET", b"k", bytes(130 * KB)]])
+    for _ in range(20):
+        writer.step(8 * KB)
+    node.cluster.settle()
+    writer.step()
+    assert writer.client.replies() == [b"OK"]
+
+
 def test_a_large_request_cannot_borrow_the_headroom() -> None:
     node = small_node()
     fill_with_messages(node, 10)
@@ -508,6 +538,43 @@ def test_a_client_whose_authentication_is_pending_is_not_read_ahead() -> None:
     cluster.heal()
     serve(cluster[2], [peer])
     assert peer.client.replies() == [b"OK", b"OK"]
+
+
+@pytest.mark.parametrize("is_thawing", [False, True])
+@pytest.mark.parametrize("chunk_bytes", [10, KB, 64 * KB])
+def test_a_flood_behind_a_pending_login_is_paused_at_the_first_check(
+    chunk_bytes: int, is_thawing: bool
+) -> None:
+    """The input is not checked for every chunk, so the first 4 KB do not pause the connection."""
+    cluster = three_nodes()
+    cluster[1].ask("ACL SETUSER app on >secret", "CONFIG SET requirepass other")
+    cluster.run(200)  # until the follower applies the password, it treats new clients as logged in
+    cluster.is_held = True
+    cluster[2].clients.context.thaw.is_active = is_thawing
+    peer = Peer(cluster[2], [[b"SET", b"k", VALUE]])
+    peer.client.send("AUTH app wrong")
+    for _ in range(1000):
+        peer.step(chunk_bytes)
+    assert peer.client.socket.is_paused
+    assert peer.client.connection.input_bytes <= 4 * KB + chunk_bytes
+
+
+def test_an_unauthenticated_client_never_waits_for_memory() -> None:
+    """Otherwise it could get the clients that hold the memory disconnected."""
+    node = small_node()
+    fill_with_messages(node, 10)
+    node.ask("CONFIG SET requirepass secret")
+    node.connect().send_bytes(b"*10\r\n" + b"$16000\r\n%b\r\n" % bytes(16000) * 9)
+    assert node.clients.context.budget.waiting_count == 0
+
+
+def test_an_upload_that_waits_for_memory_stays_connected() -> None:
+    node = small_node()
+    fill_with_unread_replies(node)
+    peer = Peer(node, [[b"SET", b"k", bytes(900 * KB)]])
+    peer.step()
+    node.cluster.run(200)
+    assert (peer.client.socket.is_paused, peer.client.is_closed) == (True, False)
 
 
 def test_unparsed_arguments_count_with_the_memory_that_they_will_take() -> None:

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
+from raftkv.replica.virtual_time import VirtualLoop
 from raftkv.server.http.caller import Caller, HttpError
+from raftkv.server.http.connections import HttpConnection, HttpConnections
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_ports
 from tests.support.wire import LOOPBACK
@@ -88,5 +90,39 @@ def test_a_proposed_write_has_an_unknown_outcome_if_a_stopping_node_closes_its_c
         caller.close()
         with pytest.raises(HttpError, match=r"^UNKNOWN"):
             await write
+
+    asyncio.run(run())
+
+
+def test_a_stopping_node_answers_a_write_that_has_started() -> None:
+    node = single_node()
+    http: Any = SimpleNamespace(
+        is_retired=False,
+        progress_bytes=0,
+        wait_for_time_slice=lambda: asyncio.sleep(0),
+        count_handled=lambda _size_bytes: None,
+    )
+
+    async def run() -> None:
+        caller = Caller(node.server, http, asyncio.Transport())
+        write = asyncio.create_task(caller.call(b"INCR", b"n"))
+        await asyncio.sleep(0.01)
+        drain = asyncio.create_task(node.clients.drain())
+        await asyncio.sleep(0.01)
+        node.cluster.settle()
+        assert await write == 1
+        caller.close()
+        await drain
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(run())
+
+
+def test_a_request_that_ends_after_its_connection_leaves_no_task_behind() -> None:
+    async def run() -> None:
+        protocol: Any = asyncio.Protocol
+        closed = HttpConnection(HttpConnections(), protocol)
+        closed.next_request()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(run())

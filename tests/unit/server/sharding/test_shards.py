@@ -320,3 +320,11 @@ def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogC
     )
     state = json.loads(shards.ask(1, "RAFT SHARDS")[0])
     assert [shard["nodes"] for shard in state["shards"]] == [[["127.0.0.1", 7101]], [["127.0.0.1", 7201]]]
+
+
+def test_a_node_without_a_leader_still_lists_the_slots() -> None:
+    shards = Shards()
+    node = shards[1][2]
+    shards[1].isolate(2)
+    shards[1].run_until(lambda: not node.group.leader_id)
+    assert [type(reply) for reply in node.ask("CLUSTER SLOTS")] == [list]

@@ -347,3 +347,47 @@ def test_a_half_closed_client_of_a_slow_leader_has_not_given_up() -> None:
     node.cluster.heal()
     node.cluster.run(20)
     assert client.replies() == [1]
+
+
+def test_an_answered_client_that_half_closes_during_an_outage_keeps_its_unread_replies() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.socket.is_stuck = client.socket.keeps_closing = True
+    client.ask("INCR n")
+    cluster.isolate(2)
+    cluster.run_until(lambda: not cluster[2].group.leader_id)
+    client.end()
+    client.socket.read_all()
+    assert client.replies() == [1]
+
+
+def test_a_retired_connection_does_not_stay_open_for_a_read() -> None:
+    client = single_node().connect_standalone()
+    client.send("GET k")
+    client.connection.retire()
+    assert (client.is_closed, client.ask()) == (True, [])
+
+
+@pytest.mark.parametrize("is_http", [False, True], ids=["unauthenticated", "http"])
+def test_a_client_that_is_not_read_ahead_proceeds_during_a_thaw_but_cannot_write(is_http: bool) -> None:
+    node = single_node(requirepass="secret")
+    client = node.connect_standalone()
+    if is_http:
+        client.connection.session.is_http = True
+        client.ask("AUTH secret")
+    freeze(node)
+    node.tick()
+    assert client.ask("AUTH secret") == [b"OK"]
+    assert client.ask("INCR n") == []
+    node.cluster.run(200)
+    assert client.replies() == [1]
+
+
+def test_the_end_of_a_thaw_does_not_start_the_requests_behind_a_blocked_pop() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask("BLPOP q 0", "INCR n")
+    freeze(node)
+    node.cluster.run(200)
+    assert node.ask("GET n", "RPUSH q job") == [None, 1]
+    assert client.ask() == [[b"q", b"job"], 1]

@@ -243,3 +243,14 @@ def test_a_blocked_client_is_still_read_to_detect_a_disconnect() -> None:
     client = blocked(single_node())
     client.send([b"ECHO", bytes(2 << 20)])
     assert not client.connection.is_reading_paused
+
+
+def test_a_client_that_loses_the_race_for_an_element_keeps_waiting() -> None:
+    node = single_node()
+    node.ask("RPUSH q first")
+    clients = [node.connect_standalone() for _ in range(2)]
+    for client in clients:
+        client.send("BLPOP q 0")
+    node.cluster.settle()
+    node.ask("RPUSH q second")
+    assert [client.replies() for client in clients] == [[[b"q", b"first"]], [[b"q", b"second"]]]

@@ -325,3 +325,31 @@ def test_a_shutdown_gives_a_blocking_consumer_time_to_record_its_job(pop: str, s
         began = runner.get_loop().time()
         runner.run(node.clients.wait_for_consumers())
         assert round(runner.get_loop().time() - began) == seconds
+
+
+def test_a_draining_connection_resumes_reading() -> None:
+    """Closing a socket with unread input causes a TCP reset, which can destroy replies."""
+    client = single_node().connect_standalone()
+    client.send("GET k")
+    client.send([b"ECHO", bytes(2 << 20)])
+    assert not client.socket.is_reading()
+    client.connection.drain()
+    assert client.socket.is_reading()
+
+
+def test_a_shutdown_does_not_close_a_connection_while_its_input_arrives() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+
+    async def run() -> None:
+        drain = asyncio.create_task(node.clients.drain())
+        for _ in range(20):
+            client.send("PING")
+            await asyncio.sleep(0.02)
+            assert not client.is_closed
+        await asyncio.sleep(0.2)
+        assert (client.ask(), client.is_closed) == ([b"PONG"] * 2, True)
+        await drain
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(run())

@@ -182,3 +182,20 @@ def test_counts_do_not_dip_while_a_peer_starts_over() -> None:
     while cluster.deliver():
         assert len(reported) >= 199
     assert (len(reported), client.replies()) == (199, [[b"unsubscribe", b"0", 199]])
+
+
+def test_pubsub_in_a_transaction_stays_local_on_the_cluster_port() -> None:
+    cluster = three_nodes()
+    for node_id in 2, 3:
+        cluster[node_id].ask("SUBSCRIBE c")
+    assert cluster[2].ask("MULTI", "PUBSUB NUMSUB c", "EXEC") == [b"OK", b"QUEUED", [[b"c", 1]]]
+
+
+def test_a_read_only_script_over_http_counts_all_nodes() -> None:
+    cluster = three_nodes()
+    cluster[2].ask("SUBSCRIBE c")
+    client = cluster[1].connect_standalone()
+    client.connection.session.is_http = True
+    script = "return(redis.call('PUBSUB','NUMSUB','c'))"
+    client.ask(f"SCRIPT LOAD {script}")
+    assert client.ask(f"EVAL_RO {script} 0") == [[b"c", 1]]

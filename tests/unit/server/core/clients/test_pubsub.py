@@ -252,6 +252,27 @@ def test_confirmations_that_need_separate_receipts_all_arrive_and_end_the_timeou
     assert not client.is_closed
 
 
+def test_confirmations_keep_their_order_when_their_node_becomes_the_leader() -> None:
+    cluster = three_nodes()
+    without_receipts(cluster)
+    client = subscriber(cluster[2], "SUBSCRIBE a")
+    cluster[1].group.transfer_to(2)
+    cluster.settle()
+    assert cluster.leader is cluster[2]
+    client.send("SUBSCRIBE b")
+    cluster.run(20)
+    assert client.replies() == [[b"subscribe", b"a", 1], [b"subscribe", b"b", 2]]
+
+
+def test_a_local_command_waits_for_an_earlier_confirmation() -> None:
+    cluster = three_nodes()
+    without_receipts(cluster)
+    client = subscriber(cluster[2], "SUBSCRIBE c", "RESET")
+    cluster[1].ask("PUBLISH c m")
+    cluster.elect(2)
+    assert client.replies() == [[b"subscribe", b"c", 1], [b"message", b"c", b"m"], b"RESET"]
+
+
 def test_a_confirmation_survives_a_failover() -> None:
     cluster = three_nodes()
     cluster.isolate(1)
@@ -299,6 +320,16 @@ def test_a_channel_name_is_listed_only_if_it_has_a_subscriber() -> None:
     node = single_node()
     subscriber(node)
     assert node.ask("PUBSUB CHANNELS c", "PUBSUB CHANNELS d") == [[b"c"], []]
+
+
+def test_no_message_follows_the_end_of_the_stream() -> None:
+    """A real transport raises an exception at such a write."""
+    node = single_node()
+    client = subscriber(node)
+    client.connection.drain_after_reply()
+    client.ask("PING")
+    node.ask("PUBLISH c m")
+    assert (client.socket.has_sent_eof, client.take()) == (True, b"")
 
 
 def test_no_message_follows_a_reset() -> None:

@@ -6,6 +6,7 @@ import gc
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache
+from hashlib import sha1
 from itertools import count
 from random import Random
 from typing import Any
@@ -21,6 +22,7 @@ from raftkv.server.core.executor.transactions import decode_transaction
 from raftkv.server.core.keyspace.watch import Watch
 from raftkv.server.core.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG, Reply
 from raftkv.server.scripting.runner import Scripts
+from tests.support.driven.cluster import single_node
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.unit.server.core.executor.large_collections import clear_all, filled, names
 from tests.unit.server.core.executor.limits import MB, assert_no_changes, peak_bytes, script, words
@@ -351,3 +353,14 @@ def test_long_keys_are_looked_up_in_several_steps(name: bytes) -> None:
     reply = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(reply, Sliced)
     assert len([*reply.steps()]) >= 4
+
+
+def test_a_script_can_be_loaded_in_the_entry_that_has_rolled_it_back() -> None:
+    node = single_node(command_bytes_max=100_000)
+    client = node.connect_standalone()
+    script = "return(string.rep('x',ARGV[1]))"
+    rolled_back = node.connect_standalone()
+    rolled_back.send(f"EVAL {script} 0 200000")
+    client.ask(f"EVAL {script} 0 1")
+    assert [*map(str, rolled_back.replies())] == [TOO_LARGE.text]
+    assert client.ask(f"EVALSHA {sha1(script.encode()).hexdigest()} 0 1") == [b"x"]
