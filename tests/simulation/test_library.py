@@ -16,6 +16,7 @@ from raftkv.engine.storage.space import DiskSpace
 from raftkv.replica import (
     ByteReplica,
     LockLost,
+    Locks,
     NotDone,
     Replica,
     Stopped,
@@ -162,6 +163,21 @@ async def test_holder_that_is_cut_off_loses_the_lock_before_another_gets_it(simu
     with pytest.raises(LockLost):
         await hold()
     assert await successors[0] == 2
+
+
+async def test_lock_is_lost_if_its_renewal_gets_a_new_token(simulation: Simulation) -> None:
+    """Another owner may have held the lock in between."""
+    bank = (await simulation.start(Bank))[1]
+
+    async def hold() -> None:
+        async with lock(bank, "door", seconds=1):
+            owner = await bank.read(Locks.lock_owner, "door")
+            assert owner is not None
+            assert await bank.apply(Locks.release_lock, "door", owner)
+            await asyncio.sleep(1)
+
+    with pytest.raises(LockLost):
+        await hold()
 
 
 @pytest.mark.slow

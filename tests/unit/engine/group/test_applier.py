@@ -158,6 +158,21 @@ def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
     assert follower.ask("READONLY", "GET k") == [b"OK", b"2"]
 
 
+def test_a_snapshot_answers_the_writes_whose_rows_were_not_stored() -> None:
+    cluster = three_nodes()
+    follower = cluster[2]
+    client = follower.connect_like_http()
+    follower.rows.will_stall = True
+    client.send("INCR k")
+    cluster.run(20)
+    assert (client.replies(), follower.group.applier.has_unanswered) == ([], True)
+    cluster.isolate(2)
+    cluster[1].ask("INCR k")
+    cluster.heal()
+    cluster[1].copies.send_to(2)
+    assert [error_prefix(reply) for reply in client.ask()] == ["UNKNOWN"]
+
+
 def test_an_election_changes_neither_the_stored_members_nor_the_rows() -> None:
     cluster = three_nodes()
     cluster.tell_addresses()

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.engine.storage.errors import SnapshotRefused
+from raftkv.engine.storage.errors import SnapshotCorrupted, SnapshotRefused
 from raftkv.engine.storage.state.incoming import FileRange, IncomingSnapshot, manifest_in
-from raftkv.engine.storage.state.manifest import FILE_BYTES_MAX, Manifest, SnapshotFile
+from raftkv.engine.storage.state.manifest import FILE_BYTES_MAX, Manifest, SnapshotFile, digest_of
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.types import ProtocolError
@@ -120,6 +120,19 @@ def test_a_corrupt_file_is_dropped_and_requested_again(tmp_path: Path, snapshot:
     send(snapshot, incoming)
     assert incoming.finish() == []
     assert_is_state(incoming.files_path, 8)
+
+
+def test_a_block_that_was_corrupt_at_the_sender_is_rejected(tmp_path: Path, snapshot: Snapshot) -> None:
+    """The digest was computed from the corrupt bytes, so only the block's checksum shows the damage."""
+    source = Path(shutil.copytree(tmp_path_of(snapshot), tmp_path / "source"))
+    table, *others = snapshot.manifest.files
+    path = source / table.name
+    path.write_bytes(b"broken" + path.read_bytes()[6:])
+    manifest = replace(snapshot.manifest, files=(replace(table, digest=digest_of(path)), *others))
+    incoming = IncomingSnapshot(tmp_path / "incoming", manifest)
+    send(Snapshot(source, manifest), incoming)
+    with pytest.raises(SnapshotCorrupted, match="checksum mismatch"):
+        incoming.finish()
 
 
 def test_an_oversized_file_is_dropped_at_a_restart(tmp_path: Path, snapshot: Snapshot) -> None:

@@ -84,6 +84,32 @@ def test_a_lost_report_is_repeated_even_if_a_receipt_is_lost_too() -> None:
     assert in_script(cluster[1], "PUBLISH c m") == 1
 
 
+def test_the_receipt_of_an_earlier_probe_does_not_confirm_a_subscription() -> None:
+    cluster = three_nodes()
+    cluster.run(100)
+    client = cluster[2].connect()
+    client.ask("SUBSCRIBE old")
+    receipts: list[bytes] = []
+
+    def delay(_to: int, body: bytes) -> bool:
+        receipts.append(body)
+        return True
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster[1].links, "send_pubsub", delay)
+        cluster[2].server.on_second()
+        cluster.run(10)
+    (receipt,) = receipts
+    client.send("SUBSCRIBE new")
+    cluster.iterate()
+    reports = cluster.published
+    cluster.published = [(1, 2, receipt)]
+    assert client.ask() == []
+    cluster.published += reports
+    assert client.ask() == [[b"subscribe", b"new", 2]]
+    assert in_script(cluster[1], "PUBLISH new m") == 1
+
+
 def test_a_lost_report_of_the_last_disconnect_is_repeated() -> None:
     cluster = three_nodes()
     client = cluster[2].connect()

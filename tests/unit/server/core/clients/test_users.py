@@ -323,6 +323,20 @@ def test_an_old_password_is_invalid_once_a_lagging_follower_catches_up(login: st
     assert client.is_closed
 
 
+def test_a_login_is_provisional_while_an_earlier_one_awaits_confirmation() -> None:
+    cluster, admin = with_app()
+    cluster.run(100)
+    follower = cluster[2]
+    follower.group.reads.keeps_up = False
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER app resetpass >new")
+    clients = [app_at(follower), app_at(follower)]
+    follower.group.reads.keeps_up = True
+    cluster.heal()
+    cluster.run_until(lambda: follower.group.reads.is_empty)
+    assert [client.is_closed for client in clients] == [True, True]
+
+
 @pytest.mark.parametrize("is_early", [True, False])
 def test_authentication_is_provisional_until_earlier_commits_are_applied(is_early: bool) -> None:
     """The follower counts as current earlier, when it reaches the commit index of its first contact."""

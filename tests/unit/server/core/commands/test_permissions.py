@@ -88,6 +88,15 @@ def test_only_the_first_request_of_a_command_needs_the_general_check(
     assert user.allows(spec, args)
 
 
+def test_a_shortcut_does_not_allow_writing_to_a_read_only_destination() -> None:
+    user = user_with(b"+@all %R~ro:* ~rw:*".split())
+    allowed = b"COPY rw:a rw:b".split()
+    spec = TABLE.resolve(allowed)
+    assert user.allows(spec, allowed)
+    assert not user.allows(spec, b"COPY rw:a ro:b".split())
+    assert user.allows(spec, b"COPY ro:a rw:b".split())
+
+
 def test_a_prefix_allows_a_name_that_is_too_long_for_another_pattern() -> None:
     """It was denied until the command had a shortcut."""
     user, spec = user_with([b"+@all", b"~a:*", b"~*" + b"x" * 40]), TABLE.resolve([b"get", b"a"])
