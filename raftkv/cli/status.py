@@ -14,7 +14,7 @@ from raftkv.admin.status import fetch_group_status
 from raftkv.cli.options import ClusterOptions
 from raftkv.cli.output import table_console, write_result
 from raftkv.engine.config.addresses import name_nodes
-from raftkv.engine.storage.errors import describe_corruption
+from raftkv.engine.storage.row_store import describe_corruption
 from raftkv.server.monitoring.health import DISK_TEXTS, REFUSAL_TEXTS, GroupStatus, NodeSummary
 from raftkv.server.monitoring.report import ADDRESS_KINDS
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.storage.errors import STATE_DROPPED
+from raftkv.engine.storage.row_store import STATE_DROPPED
 from raftkv.engine.storage.state import incoming
 from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.replica import NotDone, OutcomeUnknown, Replica

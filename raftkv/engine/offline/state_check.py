@@ -13,9 +13,9 @@ from typing import Final
 from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
-from raftkv.engine.storage.errors import StorageFailure, describe_corruption
+from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import open_read_only, table_names
-from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.row_store import AppliedState, describe_corruption
 from raftkv.engine.storage.state.corruption import CORRUPT_FILE, read_marker
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.engine.storage.state.verify import verify_table

@@ -30,15 +30,10 @@ from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, Request, deco
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
-from raftkv.engine.storage.errors import (
-    STATE_DROPPED,
-    NoSpaceForSnapshot,
-    RestartNeeded,
-    SnapshotErrorCode,
-    SnapshotRefused,
-)
+from raftkv.engine.storage.errors import NoSpaceForSnapshot, RestartNeeded, SnapshotErrorCode, SnapshotRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.rocks import SLACK_BYTES, directory_bytes
+from raftkv.engine.storage.row_store import STATE_DROPPED
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest

@@ -7,17 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from pathlib import Path
-from typing import Final
 
 from rocksdict import DbClosedError
 
-from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.engine.storage.row_store import STATE_DROPPED, RowStoreFailure, describe_corruption
 from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
-#: The code that replaces the reason for corruption if the node dropped its state on purpose; see
-#: `SnapshotManager._free_up_space`. It is stored in the marker file and sent to peers, so it must not change.
-STATE_DROPPED: Final = "state_dropped"
 
 
 class StorageFailure(RowStoreFailure):
@@ -171,10 +167,3 @@ def is_corruption(corruption: str | None) -> bool:
     False if there is no reason, or if the node dropped the state on purpose to free disk space.
     """
     return bool(corruption) and corruption != STATE_DROPPED
-
-
-def describe_corruption(corruption: str) -> str:
-    """Return the text to show for `corruption`, the recorded reason why a state is unusable."""
-    if corruption == STATE_DROPPED:
-        return "the node dropped its stale data to free up space for a snapshot"
-    return corruption

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DataDirRefused, StateCorrupted, describe_corruption
-from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.errors import DataDirRefused, StateCorrupted
+from raftkv.engine.storage.row_store import AppliedState, describe_corruption
 from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
     CorruptionRecorder,

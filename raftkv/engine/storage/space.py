@@ -38,9 +38,10 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import STATE_DROPPED, StateCorrupted, disk_failures
+from raftkv.engine.storage.errors import StateCorrupted, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
+from raftkv.engine.storage.row_store import STATE_DROPPED
 from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.engine.storage.state.store import KvStore
 

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from raftkv.engine.config.addresses import join_address, name_nodes
 from raftkv.engine.status import NON_MEMBER, SKEW_MS_MAX
-from raftkv.engine.storage.errors import describe_corruption
+from raftkv.engine.storage.row_store import describe_corruption
 from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
 
 Health = Literal["ok", "degraded", "failed"]
