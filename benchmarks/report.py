@@ -115,12 +115,11 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
 
 
 def _shortened(summary: str, heading: str) -> str:
-    """Reduce a `_summary` to its main rows and one provenance line, leaving out the compiled build."""
+    """Reduce a `_summary` to its main rows and one provenance line."""
     (_, *systems), *body = rows_of(summary)
     labels = {_label(WORKLOADS[name]) for name in _SHORT_WORKLOADS}
     rows = [[heading, *systems], *(row for row in body if row[0] in labels)]
-    columns = [column for column in zip(*rows, strict=True) if column[0] != "raftkv compiled"]
-    text = table(list(zip(*columns, strict=True))).replace(" / ", "/")
+    text = table(rows).replace(" / ", "/")
     notes = [_BUSY_NOTE] if "†" in text else []
     provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", summary.replace("\n", " "))
     return "\n\n".join([text, *notes, paragraph(" ".join(provenance))])

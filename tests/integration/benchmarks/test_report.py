@@ -76,17 +76,17 @@ def test_publishing_replaces_only_the_measured_parts(tmp_path: Path) -> None:
     assert page.read_text() == f"before\n<!-- benchmarks: failover -->\n\nnew\n\n<!-- end -->\n{other}"
 
 
-def test_short_table_keeps_the_main_rows_of_the_default_build(tmp_path: Path) -> None:
+def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
     systems = ["raftkv compiled", "raftkv"]
     runs = [run_of(system, name, 100, cores=1) for system in systems for name in ("mix", "get", "alone")]
     page = tmp_path / "page.md"
     page.write_text("<!-- benchmarks: applications-short -->\n<!-- end -->")
     report.publish(report.parts_of(Results(systems, "Measured on 1.5 cores. Details.", runs=runs)), [page])
     assert page.read_text().splitlines()[2:-2] == [
-        "| Loopback | raftkv |",
-        "|---|---|",
-        "| Application mix (ops/s) | 100 † |",
-        "| SET, 1 client (p50/p99, ms) | 0.51/100 |",
+        "| Loopback | raftkv compiled | raftkv |",
+        "|---|---|---|",
+        "| Application mix (ops/s) | 100 † | 100 † |",
+        "| SET, 1 client (p50/p99, ms) | 0.51/100 | 0.51/100 |",
         "",
         "† The clients used most of a core or more, and may have been the bottleneck.",
         "",
