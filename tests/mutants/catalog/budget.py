@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "small_requests_wait_behind_large_ones",
         edited(MemoryBudget._fits, "total_bytes <= SMALL_BYTES_MAX", "False"),
-        killed_by=f"{_TESTS}::test_small_commands_do_not_wait_behind_large_ones",
+        killed_by=f"{_TESTS}::test_small_commands_do_not_wait_behind_large_uploads",
     ),
     Mutant(
         "long_reads_ignore_the_budget",

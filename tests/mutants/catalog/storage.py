@@ -24,7 +24,7 @@ MUTANTS = (
         "write_ahead_log_files_are_recycled",
         replaced(log_store, "log_options", _recycling_options),
         killed_by=f"{_OLD_VALUES}::test_a_value_cannot_forge_an_entry",
-        failure="AssertionError: assert b'forged' == ",
+        failure="AssertionError: assert b'vvv",  # recovery stops at the first recycled record
     ),
     Mutant(
         "recent_rows_outlast_a_write",

@@ -74,6 +74,7 @@ def test_a_duplicate_that_is_dialed_gets_no_messages() -> None:
     async def body(hosts: Hosts) -> None:
         first = hosts.nodes["1"].transport
         clone = await hosts.start("clone", 2, 9)
+        clone.transport.set_peers({1: (HOST, 8)})  # if it reached a peer first, it would isolate itself
         first.set_peers({2: (HOST, 9)})
         for _ in range(100):
             first.send([heartbeat(1)])

@@ -136,6 +136,17 @@ def test_small_commands_do_not_wait_behind_large_ones() -> None:
     assert b"clients_waiting_for_memory:1\r" in small.ask("INFO clients")[0]
 
 
+def test_small_commands_do_not_wait_behind_large_uploads() -> None:
+    """No output is in the way, so the small ones get no loan."""
+    node = small_node()
+    uploads = [Peer(node, [[b"SET", b"large", VALUE]]) for _ in range(14)]
+    for peer in uploads * 8:
+        peer.step()
+    assert not all(peer.client.socket.is_reading() for peer in uploads)
+    medium = bytes(20 * KB)
+    assert node.connect_standalone().ask([b"SET", b"k", medium], "GET k") == [b"OK", medium]
+
+
 def fill_with_messages(node: Node, subscribers_count: int) -> list[Client]:
     """Return subscribers whose unread messages use two thirds of the budget."""
     subscribers = [node.connect_standalone() for _ in range(subscribers_count)]
