@@ -7,6 +7,7 @@ from raftkv.engine.group.writes import Writes
 from raftkv.raft import election
 from raftkv.server.core.budget import MemoryBudget
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
+from raftkv.server.core.clients.client import Client
 from raftkv.server.core.clients.connection import Connection
 from raftkv.server.core.clients.router import ClusterTimer
 from raftkv.server.core.clients.tasks import Task
@@ -40,6 +41,11 @@ MUTANTS = (
         "thawing_node_resumes_forwarded_writes",
         edited(Writes.on_tick, "not self._is_held()", "True"),
         killed_by=f"{_ABANDONED}::test_forwarded_writes_that_the_leader_has_suspended_do_not_resume",
+    ),
+    Mutant(
+        "thawing_node_holds_subscriptions",
+        edited(Client._maybe_wait_for_thaw, "_changes_subscriptions(spec) or ", ""),
+        killed_by=f"{_ABANDONED}::test_a_subscription_sent_during_a_freeze_gets_the_later_messages",
     ),
     Mutant(
         "stopping_node_hands_out_jobs",

@@ -184,17 +184,6 @@ class Client:
         if self.blocked_reason is None and (queue.backlog or queue.parser.error is not None):
             self._run_backlog()
 
-    def wait_for_thaw(self) -> None:
-        """Block the client while the node recovers from a freeze.
-
-        Unauthenticated and HTTP clients proceed, because their input is only read as they make progress.
-        Their writes wait in the write queue.
-        """
-        thaw = self._context.thaw
-        is_read_ahead = self.session.is_authenticated and not self.session.is_http
-        if thaw.is_active and is_read_ahead and self.blocked_reason is None:
-            self._block(Wait(NODE, lambda: not thaw.is_active))
-
     def on_output_changed(self) -> None:
         """Block the client when its output buffer has become full, and resume it when the buffer has room."""
         self.is_confirmed = False
@@ -481,6 +470,8 @@ class Client:
         an upper bound on the batch's size, or 0 if unknown.
         """
         spec = specs[0]
+        if self._context.thaw.is_active and self._maybe_wait_for_thaw(spec):
+            return 0
         if self.replies.waiting_bytes and self._would_overtake_subscription(spec):
             self._block(FOR_REPLIES)
             return 0
@@ -498,6 +489,18 @@ class Client:
         elif wait is not None:
             self._block(wait)
         return count
+
+    def _maybe_wait_for_thaw(self, spec: CommandSpec) -> bool:
+        """Block the client while the node recovers from a freeze. Return False if `spec` may start anyway.
+
+        A SUBSCRIBE must take effect before the node applies the messages that were published after it
+        arrived. Unauthenticated and HTTP clients proceed too, because their input is only read as they make
+        progress. Their writes wait in the write queue.
+        """
+        if _changes_subscriptions(spec) or not self.session.is_authenticated or self.session.is_http:
+            return False
+        self._block(Wait(NODE, lambda: not self._context.thaw.is_active))
+        return True
 
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
         """Start a batch of requests while CLIENT PAUSE, MONITOR or CLIENT TRACKING is active.
@@ -673,7 +676,7 @@ class Client:
         session = self.session
         replies = self.replies
         needs_catch_up = "needs_catch_up" in spec.traits
-        changes_subscriptions = "pubsub" in spec.flags and "while_subscribed" in spec.traits
+        changes_subscriptions = _changes_subscriptions(spec)
         push_buffer = self._context.pubsub.push_buffers[session.client_id]
         if replies.pending and not (
             changes_subscriptions and self._context.confirmations.awaits_only_confirmations(push_buffer)
@@ -796,3 +799,7 @@ class Client:
 
 async def _ending_with(reply: Reply) -> Reply:
     return reply
+
+
+def _changes_subscriptions(spec: CommandSpec) -> bool:
+    return "pubsub" in spec.flags and "while_subscribed" in spec.traits

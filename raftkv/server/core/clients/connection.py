@@ -172,7 +172,6 @@ class Connection(asyncio.Protocol):
             self._transport = None
         else:
             self.client.confirm_login()
-            self.client.wait_for_thaw()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after the connection closes. If the client disconnected, first run its pending requests.

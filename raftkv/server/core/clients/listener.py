@@ -368,7 +368,6 @@ class Clients:
         for connection in list(self._connections.values()):
             if not context.thaw.is_active and context.budget.withholds_input(connection.client_id):
                 connection.retire()  # its unread input may end with a close
-            connection.client.wait_for_thaw()
             connection.throttle()
         context.group.wake()
 

@@ -179,6 +179,25 @@ def test_a_frozen_follower_drops_the_requests_of_closed_clients(requests: list[s
     assert (cluster[1].ask("GET k"), staying.replies()) == ([b"new"], [1])
 
 
+def test_a_subscription_sent_during_a_freeze_gets_the_later_messages() -> None:
+    """Celery does not wait for the confirmation before it sends the task, possibly to another node."""
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    freeze(cluster[2])
+    cluster[2].is_stopped = True
+    assert cluster[3].ask("PUBLISH result done") == [0]
+    cluster[2].is_stopped = False
+    cluster[2].tick()
+    client.send("SUBSCRIBE result")  # it has been in the socket buffer
+    other = cluster[2].connect_standalone()
+    for _ in range(80):  # extends the thaw until the entry has arrived
+        other.send("PING")
+        cluster.run(10)
+    assert cluster[2].core.commit_index == cluster[1].core.commit_index
+    cluster.run(500)
+    assert client.replies() == [[b"subscribe", b"result", 1], [b"message", b"result", b"done"]]
+
+
 def test_the_close_is_found_behind_a_long_pipeline() -> None:
     node = single_node()
     client = node.connect_standalone()
