@@ -307,6 +307,8 @@ def test_health_and_errors_from_startup_to_quorum_loss(tmp_path: Path) -> None:
         cluster.wait_for(lambda: call("GET", "/readyz").status == 200, "a node that is ready")
 
         cluster.node(2).signal(signal.SIGSTOP)
+        # A leader that steps down closes its HTTP connections, which could reset the next request.
+        cluster.wait_for(lambda: first.raft()["raft_role"] != "leader", "a node that is not the leader")
         cluster.wait_for(lambda: call("GET", "/readyz").body == b"no leader\n", "the loss of the leader")
         refused = call("PUT", "/v1/keys/k", b"1")
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
