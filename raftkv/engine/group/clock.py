@@ -7,8 +7,17 @@ from __future__ import annotations
 
 import time
 from functools import partial
+from typing import Final
 
 from raftkv.engine.system import CLOCK_ID, CLOCK_NAME
+
+#: The CPU time that distinguishes a long command from a freeze, in addition to 1 % of the elapsed time.
+_WORK_NS_MIN: Final = 100_000_000
+
+
+def was_working(elapsed_ns: int, cpu_ns: int) -> bool:
+    """True if a thread that used `cpu_ns` of CPU time in `elapsed_ns` was busy, rather than frozen."""
+    return cpu_ns >= _WORK_NS_MIN + elapsed_ns // 100
 
 
 class ClockBroken(Exception):

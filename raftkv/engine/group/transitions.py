@@ -40,6 +40,16 @@ class Transitions:
             (now_ns - self.last_contact_ns[node_id]) // 1_000_000 if node_id in self.last_contact_ns else None
         )
 
+    def cluster_contact_ns(self, now_ns: int) -> int:
+        """Return when this node last heard from a leader, or from a quorum that includes itself."""
+        core = self._core
+        leader_ns = core.leader_message_ns + core.leader_busy_ns
+        if core.leader_id not in (NOBODY, self._node_id) and now_ns - leader_ns < core.election_timeout_ns:
+            return leader_ns
+        # NOBODY supplies the time of the voters that have never sent a message.
+        contacts_ns = {NOBODY: 0, **self.last_contact_ns, self._node_id: now_ns}
+        return max(leader_ns, core.majority_value(contacts_ns))
+
     def on_role(self, former_role: Role, former_leader_id: int, now_ns: int) -> None:
         """Log that the role, the term or the leader has changed."""
         core = self._core

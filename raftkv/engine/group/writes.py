@@ -97,6 +97,11 @@ class Writes:
         return bool(len(self.queue) or self._pending.unanswered() or self._outbox.has_unanswered)
 
     @property
+    def has_forwarded(self) -> bool:
+        """True if a client is waiting for the result of a forwarded write."""
+        return self._outbox.has_unanswered
+
+    @property
     def is_empty(self) -> bool:
         """True if no write is queued, proposed or forwarded.
 
@@ -145,6 +150,21 @@ class Writes:
         """Propose, forward and resend nothing while `is_held()`. Wake the group when the hold ends."""
         self._is_held = is_held
 
+    def extend_deadlines(self) -> None:
+        """Give all pending writes another `request_timeout_ms`, as the completion of a write does."""
+        self._answered_ns = self._deadline_clock.now_ns
+
+    def end_hold(self) -> None:
+        """Resume after an outage. If the client of a forwarded write has left, cancel all forwarded writes.
+
+        They can only be canceled together, because it is unknown which of them the leader has received.
+        Writes from an earlier term are left to `_recover_lost`.
+        """
+        has_client_left = any(map(self._callbacks.has_left, self._outbox.clients()))
+        if has_client_left and self._outbox.may_forward(self._core.current_term):
+            self._give_up()
+        self._wake()
+
     def drop_writes(self, client_id: int) -> None:
         """Reject a client's writes that have not started yet. The client must not submit any more."""
         self._disconnected_ids.add(client_id)
@@ -154,7 +174,7 @@ class Writes:
         """Drop the writes of all clients that disconnected in this iteration, in one pass over the queue."""
         client_ids = self._disconnected_ids
         self._disconnected_ids = set()
-        if forwarded_ids := client_ids & self._outbox.client_ids():
+        if forwarded_ids := client_ids & {client.client_id for client in self._outbox.clients()}:
             self.queue.add_disconnected(forwarded_ids)
         for batch in self.queue.drop_clients(None, client_ids):
             batch.reject()

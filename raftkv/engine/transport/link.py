@@ -54,7 +54,14 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.send_queue import SendQueue
-from raftkv.engine.transport.sockets import addresses_checked, failure_text, is_not_tls, peer_timeout, tune
+from raftkv.engine.transport.sockets import (
+    addresses_checked,
+    failure_text,
+    is_not_tls,
+    peer_timeout,
+    reset_on_close,
+    tune,
+)
 from raftkv.raft.types import ProtocolError
 
 
@@ -197,7 +204,7 @@ class OutgoingConnection(asyncio.Protocol):
         """
         self._silent_ms += self._limits.ack_interval_ms
         if self._silent_ms >= self._limits.silent_ms_max + grace_ms:
-            self.end("the peer stopped responding")
+            self.reset("the peer stopped responding")
 
     async def finish(self) -> None:
         """Close the connection gracefully, waiting up to a timeout for the write buffer to drain."""
@@ -220,6 +227,12 @@ class OutgoingConnection(asyncio.Protocol):
         if not self.response.done():
             self.response.set_exception(Refused(reason, refusal))
             self.response.exception()  # mark as retrieved, even if no task awaits it
+
+    def reset(self, reason: str) -> None:
+        """Like `end`, but also discard the data that the kernel has not delivered yet."""
+        if self._transport is not None:
+            reset_on_close(self._transport)
+        self.end(reason)
 
     def _on_frame(self, kind: int, body: memoryview) -> None:
         if self._transport is None:
@@ -384,9 +397,9 @@ class Link:
             self.connection.end("the peer was restarted")
 
     def redial(self, reason: str) -> None:
-        """Close the current connection, if any, and reconnect."""
+        """Reset the current connection, if any, and reconnect. Undelivered messages are lost."""
         if self.connection is not None:
-            self.connection.end(reason)
+            self.connection.reset(reason)
 
     def check_silence(self, grace_ms: int = 0) -> None:
         """Redial after `silent_ms_max` plus `grace_ms` without an ACK. Call this every `ack_interval_ms`."""

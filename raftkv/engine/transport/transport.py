@@ -364,6 +364,11 @@ class Transport:
         """Return how many bytes have arrived of the log replication message that a peer is sending, or 0."""
         return self._listener.incomplete_bytes(node_id, Channel.BULK)
 
+    def discard_unsent(self, node_id: int) -> None:
+        """Discard the forwarded writes that have not reached a node yet, by resetting their connection."""
+        if peer := self._linked.get(node_id):
+            peer.bulk.redial("reset to discard forwarded writes during an outage")
+
     def is_connected(self, node_id: int) -> bool:
         """True if both outgoing Raft connections to the node, for heartbeats and for entries, are up."""
         return self.status(node_id).is_connected

@@ -241,7 +241,7 @@ class HttpConnection(asyncio.Protocol):
             self._deadline = PeerTimer(seconds, self.abort)
 
     def retire(self) -> None:
-        """Close the connection, after the response if a request is in progress; see `Clients._on_deposed`."""
+        """Close the connection, after the response if a request is in progress."""
         self.is_retired = True
         if self._feeding_header is not None and not self._feeding_header.done():
             self._transport.close()

@@ -246,6 +246,11 @@ METRICS: Final = {
             lambda s: s.probe.engine.group.transitions.leaders_count,
         ),
         Metric(
+            "raftkv_outages_total", "counter",
+            "Total number of times that this node recovered from being frozen, cut off or unavailable.",
+            lambda s: s.context.outages.count,
+        ),
+        Metric(
             "raftkv_commit_stalled", "gauge",
             "Whether the leader reports that it cannot replicate entries to a quorum.",
             lambda s: s.health.is_commit_stalled,

@@ -3,27 +3,77 @@
 from __future__ import annotations
 
 from raftkv.engine.group.forwarding import ForwardOutbox
+from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.writes import Writes
+from raftkv.engine.transport.link import OutgoingConnection
 from raftkv.raft import election
 from raftkv.server.core.budget import MemoryBudget
+from raftkv.server.core.clients import blocking
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
 from raftkv.server.core.clients.client import Client
 from raftkv.server.core.clients.connection import Connection
+from raftkv.server.core.clients.outages import Outages, _PauseDetector
 from raftkv.server.core.clients.router import ClusterTimer
 from raftkv.server.core.clients.tasks import Task
 from tests.mutants.mutant import Mutant, edited, returning
 
 _ABANDONED = "unit/server/core/clients/test_abandoned_writes.py"
+_OUTAGES = "simulation/nodes/test_outages.py"
 _PIPELINES = "unit/server/core/clients/test_long_pipelines.py"
 
 MUTANTS = (
     Mutant(
-        "deposed_leader_forwards_old_writes",
+        "long_outage_keeps_connections",
         returning(Connection, "retire", None),
-        killed_by=f"{_ABANDONED}::test_a_deposed_leader_resubmits_nothing",
+        killed_by=f"{_ABANDONED}::test_nothing_is_resubmitted_after_a_long_outage",
     ),
     Mutant(
-        "task_writes_after_its_leader_was_deposed",
+        "short_outage_holds_nothing",
+        edited(Outages._check_hold, " or self.is_holding", ""),
+        killed_by=f"{_ABANDONED}::test_a_deposed_leader_waits_for_the_closes_of_its_clients",
+    ),
+    Mutant(
+        "hold_ignores_the_length_of_the_outage",
+        edited(Outages._judge, "silence.end_ns + length_ns", "silence.end_ns"),
+        killed_by=f"{_OUTAGES}::test_an_outage_reverts_no_write",
+    ),
+    Mutant(
+        "retransmitted_request_survives_its_close",
+        edited(Outages.has_given_up, "connected_ns < self._affected_until_ns", "False"),
+        killed_by=f"{_ABANDONED}::test_a_deposed_leader_waits_for_the_closes_of_its_clients",
+    ),
+    Mutant(
+        "held_writes_time_out",
+        returning(Writes, "extend_deadlines", None),
+        killed_by=f"{_ABANDONED}::test_a_hold_lasts_as_long_as_the_outage_and_delays_only_writes",
+    ),
+    Mutant(
+        "kernel_delivers_forwarded_writes_after_an_outage",
+        edited(OutgoingConnection.reset, "reset_on_close(self._transport)", "pass"),
+        killed_by=f"{_OUTAGES}::test_a_forwarded_write_does_not_outlast_its_client_in_a_socket",
+    ),
+    Mutant(
+        "abandoned_forwarded_writes_are_resent",
+        edited(Writes.end_hold, "self._give_up()", "pass"),
+        killed_by=f"{_ABANDONED}::test_forwarded_writes_are_canceled_if_one_of_their_clients_has_left",
+    ),
+    Mutant(
+        "stopped_clock_hides_an_outage",
+        returning(_PauseDetector, "measure", 0),
+        killed_by=f"{_ABANDONED}::test_an_outage_is_noticed_although_the_clock_stood_still",
+    ),
+    Mutant(
+        "freeze_is_blamed_on_the_running_batch",
+        edited(Proposer.make_entry, "is_slow = was_working(", "was_working("),
+        killed_by=f"{_ABANDONED}::test_a_batch_during_which_the_leader_was_frozen_is_retried",
+    ),
+    Mutant(
+        "departed_worker_pops_after_an_election",
+        edited(blocking.pop_or_wait, " and leadership == (core.current_term, core.leader_id)", ""),
+        killed_by=f"{_ABANDONED}::test_a_worker_that_leaves_during_a_quick_election_pops_nothing",
+    ),
+    Mutant(
+        "task_writes_after_a_long_outage",
         returning(Task, "stop_writing", None),
         killed_by=f"{_ABANDONED}::test_a_command_that_was_still_reading_does_not_write_afterward",
     ),

@@ -9,7 +9,7 @@ import os
 import socket
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from random import Random
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from tests.simulation.nodes.kernel import EventLoop, Host, Kernel, current
 
 #: Bytes in flight in one direction. Further ones stay in the sender's buffer.
 _WINDOW_BYTES: Final = 256 << 10
-#: The interval at which a connection attempt is retransmitted during a partition.
+#: The interval at which a connection attempt is retransmitted, and the first such delay for data.
 _RETRANSMIT_SECONDS: Final = 0.2
 _LOOPBACK: Final = "127.0.0.1"
 
@@ -52,11 +52,13 @@ class Network:
                 if not is_one_way:
                     self._cuts.add((receiver, sender))
 
-    def heal(self) -> None:
-        """End all partitions. Stalled data arrives."""
-        self._cuts.clear()
+    def heal(self, *, late_senders: Container[Host] = ()) -> None:
+        """End all partitions. Stalled data arrives now, or from `late_senders` when TCP would resend it."""
         for each in self._sockets:
+            if each.peer.host in late_senders and (each.peer.host, each.host) in self._cuts:
+                each.await_retransmission()
             each.notify()
+        self._cuts.clear()
 
     def reset(self, host: Host, peers: Iterable[Host] = ()) -> None:
         """Break all connections of a host, or only those with `peers`. Data in flight is lost."""
@@ -175,12 +177,15 @@ class _Socket:
         self._incoming_bytes = 0
         #: True if data has arrived while the protocol was not reading.
         self._has_unread = False
+        #: True once the other end's close has arrived. The protocol may take that for a half-close.
+        self._has_eof = False
         network._sockets[self] = None
         loop.process.resources[self] = self.release
 
     def attach(self, protocol: asyncio.Protocol) -> None:
         self.stream = BufferedStream(protocol, self.peer._address, self._on_change)
         self.stream._extra["sockname"] = self._address
+        self.stream._extra["simulated_socket"] = self
         self.stream.start()
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
@@ -189,6 +194,22 @@ class _Socket:
 
     def notify(self) -> None:
         self.call_soon(self._receive)
+
+    def await_retransmission(self) -> None:
+        """Delay the data in flight until the sender's next attempt. Each delay is twice the previous one."""
+        if self._incoming:
+            time, data = self._incoming[0]
+            seconds = _RETRANSMIT_SECONDS
+            while time < self._kernel.now:
+                time += seconds
+                seconds *= 2
+            self._incoming[0] = time, data
+            self._kernel.call_later(time - self._kernel.now + 1e-6, self.notify)
+
+    def discard_unsent(self) -> None:
+        """Lose the data that a partition has kept from the other end."""
+        if (self.host, self.peer.host) in self._network._cuts:
+            self.peer._incoming.clear()
 
     def reset(self) -> None:
         error = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
@@ -209,6 +230,8 @@ class _Socket:
             return
         if data := stream.take(_WINDOW_BYTES - self.peer._incoming_bytes):
             self._send(data)
+            if self._has_eof:
+                self.reset()
         if stream.is_closing() and not stream.get_write_buffer_size():
             stream.end()
         elif self._has_unread:
@@ -240,4 +263,6 @@ class _Socket:
             self._incoming_bytes -= len(data)
             stream.receive(data)
         if chunks and not chunks[-1]:
-            stream.end()
+            self._has_eof = True
+            if stream.is_closing() or stream.get_write_buffer_size() or not stream._protocol.eof_received():
+                stream.end()

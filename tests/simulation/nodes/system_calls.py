@@ -31,6 +31,7 @@ import rocksdict
 from greenlet import getcurrent
 
 import raftkv.backup.archive.cluster  # noqa: F401 - the CLI imports it too late for `intercepted`
+from raftkv.engine.transport.sockets import reset_on_close
 from tests.simulation.nodes.disk import Database, Operation
 from tests.simulation.nodes.kernel import EventLoop, Killed, Thread, current
 
@@ -245,6 +246,7 @@ _IMPORTED: Final = {
     **{name: (getattr(owner, name), replacement) for owner, name, replacement in _PATCHES},
     "Rdict": (rocksdict.Rdict, Database),
     "Checkpoint": (rocksdict.Checkpoint, lambda database: database),
+    "reset_on_close": (reset_on_close, lambda end: end.get_extra_info("simulated_socket").discard_unsent()),
     "SimpleQueue": (queue.SimpleQueue, _JobQueue),
     "ThreadPoolExecutor": (ThreadPoolExecutor, _ThreadPool),
 }

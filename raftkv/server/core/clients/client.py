@@ -263,11 +263,6 @@ class Client:
         return self.replies.buffered_bytes + self._multi.unfinished_bytes
 
     @property
-    def got_loading(self) -> bool:
-        """True if a request was answered with -LOADING."""
-        return self._lookup.has_refused_data
-
-    @property
     def predates_users(self) -> bool:
         """True if the client connected while this node's newly added shard did not have the cluster's ACL.
 
@@ -470,7 +465,7 @@ class Client:
         an upper bound on the batch's size, or 0 if unknown.
         """
         spec = specs[0]
-        if self._context.thaw.is_active and self._maybe_wait_for_thaw(spec):
+        if self._context.outages.thaw.is_active and self._maybe_wait_for_thaw(spec):
             return 0
         if self.replies.waiting_bytes and self._would_overtake_subscription(spec):
             self._block(FOR_REPLIES)
@@ -499,7 +494,7 @@ class Client:
         """
         if _changes_subscriptions(spec) or not self.session.is_authenticated or self.session.is_http:
             return False
-        self._block(Wait(NODE, lambda: not self._context.thaw.is_active))
+        self._block(Wait(NODE, lambda: not self._context.outages.thaw.is_active))
         return True
 
     def _dispatch_observed(self, specs: Specs, batch: list[list[bytes]], slice_count: int) -> int:
@@ -740,7 +735,7 @@ class Client:
         if sentinel is None:
             must_wait = must_wait_for_users(self.session, spec)
         else:
-            expects_master = sentinel.master is None and not self._context.is_unavailable
+            expects_master = sentinel.master is None and not self._context.outages.is_unavailable
             must_wait = expects_master and "needs_master" in spec.traits
         return not must_wait or self._timer.has_waited(self._context.config.leader_wait_ms)
 

@@ -561,7 +561,7 @@ def test_a_flood_behind_a_pending_login_is_paused_at_the_first_check(
     cluster[1].ask("ACL SETUSER app on >secret", "CONFIG SET requirepass other")
     cluster.run(200)  # until the follower applies the password, it treats new clients as logged in
     cluster.is_held = True
-    cluster[2].clients.context.thaw.is_active = is_thawing
+    cluster[2].clients.context.outages.thaw.is_active = is_thawing
     peer = Peer(cluster[2], [[b"SET", b"k", VALUE]])
     peer.client.send("AUTH app wrong")
     for _ in range(1000):

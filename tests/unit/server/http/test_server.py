@@ -51,7 +51,7 @@ def test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome(tmp_path: Path)
     asyncio.run(run())
 
 
-def test_a_deposed_leader_does_not_run_a_request_that_was_still_arriving(tmp_path: Path) -> None:
+def test_a_request_that_was_still_arriving_does_not_run_after_a_long_outage(tmp_path: Path) -> None:
     (http_port,) = free_ports(1)
     body = b'["INCR", "n"]'
 
@@ -63,8 +63,7 @@ def test_a_deposed_leader_does_not_run_a_request_that_was_still_arriving(tmp_pat
                 b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
             )
             await reader.readuntil(b"100 Continue\r\n\r\n")
-            for listener in node._deposed_listeners:
-                listener()
+            node.server.clients.context.outages._restart(8_000_000_000)
             writer.write(body)
             assert await reader.readline() == b"HTTP/1.1 503 Service Unavailable\r\n"
             writer.close()

@@ -116,7 +116,7 @@ def test_during_an_election_no_node_is_a_master_and_writes_wait(cluster: Cluster
     assert client.ask("ROLE", "INCR count") == [[b"slave", b"127.0.0.1", 6001, b"connect", 1]]
     cluster.cut.clear()
     cluster.run_until(lambda: cluster[2].group.leader_id)
-    cluster.run(200)
+    cluster.run_until(lambda: client.owes_nothing)
     assert client.replies() == [1]
     assert masters(cluster) == [cluster[2].group.leader_id]
 

@@ -1,13 +1,18 @@
-"""A node that was deposed or frozen does not replay the writes that its clients have retried elsewhere."""
+"""A node that was cut off or frozen does not replay the writes that its clients have retried elsewhere."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+
 import pytest
 
-from raftkv.server.core.clients import thaw
+from raftkv.server.core.clients import outages
 from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.support.driven.metrics import scraped
 from tests.support.driven.stepping import SLOW, step, step_until, with_slow_scripts
+from tests.support.wire import error_prefix
 
 WRITES = [
     ["SET k old"],
@@ -19,12 +24,28 @@ with_any_write = pytest.mark.parametrize("requests", WRITES, ids=["plain", "mult
 
 
 def depose(cluster: Cluster) -> None:
-    """Partition node 1 until another leader has set k to "new"."""
+    """Partition node 1 until another leader has set k to "new", and node 1 follows that leader."""
     cluster.isolate(1)
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     assert cluster.leader.ask("SET k new") == [b"OK"]
     cluster.heal()
     cluster.run(300)
+
+
+def outages_of(node: Node) -> outages.Outages:
+    return node.clients.context.outages
+
+
+def finish_hold(node: Node) -> None:
+    assert outages_of(node).is_holding
+    node.cluster.run_until(lambda: not outages_of(node).is_holding)
+    node.cluster.run(300)
+
+
+def partition(node: Node, ms: int) -> None:
+    node.cluster.isolate(node.node_id)
+    node.cluster.run(ms)
+    node.cluster.heal()
 
 
 def freeze(node: Node, ms: int = 2000, *, cpu_ms: int = 0) -> None:
@@ -36,115 +57,223 @@ def freeze(node: Node, ms: int = 2000, *, cpu_ms: int = 0) -> None:
     node.is_stopped = False
 
 
-# -- a deposed leader ---------------------------------------------------------------------------
+# -- a short outage -----------------------------------------------------------------------------
 
 
 @with_any_write
-def test_a_deposed_leader_resubmits_nothing(requests: list[str]) -> None:
-    """The node cannot know that the client has given up, because the close may be stuck in the network."""
+@pytest.mark.parametrize("is_late", [False, True], ids=["received", "retransmitted"])
+def test_a_deposed_leader_waits_for_the_closes_of_its_clients(requests: list[str], is_late: bool) -> None:
     cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.socket.close = lambda: None  # as if it waited for unsent bytes
+    leaving, staying = (cluster[1].connect_standalone() for _ in range(2))
     cluster.isolate(1)
-    client.send(*requests)
+    staying.send("INCR n")
+    if not is_late:
+        leaving.send(*requests)
     depose(cluster)
-    assert cluster.leader.ask("GET k") == [b"new"]
+    if is_late:
+        leaving.send(*requests)
+    leaving.end()
+    finish_hold(cluster[1])
+    assert (cluster.leader.ask("GET k"), staying.replies(), staying.is_closed) == ([b"new"], [1], False)
+
+
+def test_a_hold_lasts_as_long_as_the_outage_and_delays_only_writes(caplog: pytest.LogCaptureFixture) -> None:
+    """The write waits for longer than `request_timeout_ms`."""
+    cluster = three_nodes()
+    writer, reader, subscriber = (cluster[2].connect_standalone() for _ in range(3))
+    subscriber.ask("SUBSCRIBE news")
+    writer.send("INCR n")
+    partition(cluster[2], 4000)
+    cluster.run(300)
+    cluster[1].ask("PUBLISH news hello")
+    assert (reader.ask("GET n"), subscriber.replies()) == ([None], [[b"message", b"news", b"hello"]])
+    cluster.run(3900)
+    assert writer.replies() == []
+    cluster.run(800)
+    assert writer.replies() == [1]
+    (line,) = [each.message for each in caplog.records if getattr(each, "event", "") == "outage"]
+    assert re.match(r"recovered from an outage of 4\.\d s: holding writes for 4\.\d s", line)
+    assert [scraped(node)[("raftkv_outages_total",)] for node in cluster.nodes.values()] == [0, 1, 0]
+
+
+def test_a_new_client_can_send_and_close_during_a_hold() -> None:
+    cluster = three_nodes()
+    depose(cluster)
+    send_and_close(cluster[1].connect_standalone())
+    finish_hold(cluster[1])
+    assert cluster.leader.ask("GET n") == [b"1"]
+
+
+def test_forwarded_writes_are_canceled_if_one_of_their_clients_has_left() -> None:
+    cluster = three_nodes()
+    leaving, staying = (cluster[2].connect_standalone() for _ in range(2))
+    leaving.send("SET k old")
+    staying.send("INCR n")
+    partition(cluster[2], 1500)
+    cluster.run(500)
+    leaving.end()
+    finish_hold(cluster[2])
+    assert (cluster[1].ask("GET k", "GET n"), staying.is_closed) == ([None, None], True)
+
+
+def test_repeated_outages_extend_a_hold_to_leader_wait_ms_at_most() -> None:
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
+    client.send("INCR n")
+    replies = []
+    for _ in range(3):
+        partition(cluster[2], 2000)
+        cluster.run(1000)
+        replies.append(client.replies())
+    assert replies == [[], [], [1]]
+
+
+def test_a_follower_of_a_leader_without_quorum_has_an_outage_too() -> None:
+    cluster = Cluster(5)
+    cluster.elect(1)
+    cluster.cut |= {link for a in (1, 2) for b in (3, 4, 5) for link in ((a, b), (b, a))}
+    cluster.run(2500)
+    cluster.heal()
+    cluster.run(500)
+    assert [node_id for node_id, node in cluster.nodes.items() if outages_of(node).is_holding] == [1, 2]
+
+
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+def test_an_outage_is_noticed_although_the_clock_stood_still(node_id: int) -> None:
+    cluster = three_nodes()
+    node = cluster[node_id]
+    client = node.connect_standalone()
+    freeze(node, 6000, cpu_ms=6000)
+    node.clock.advance(-6000)
+    cluster.run(500)
+    assert client.is_closed
+
+
+def test_a_batch_during_which_the_leader_was_frozen_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = three_nodes()
+    node = cluster[1]
+    client = node.connect_standalone()
+    propose = node.core.propose
+
+    def freeze_and_propose(payload: bytes) -> object:
+        freeze(node, 1200)
+        return propose(payload)
+
+    monkeypatch.setattr(node.core, "propose", freeze_and_propose)
+    client.ask("INCR n")
+    finish_hold(node)
+    assert client.replies() == [1]
+
+
+def test_a_worker_that_leaves_during_a_quick_election_pops_nothing() -> None:
+    cluster = three_nodes()
+    worker = cluster[3].connect_standalone()
+    cluster.isolate(3)
+    worker.ask("BRPOP q 0")
+    worker.end()
+    cluster.elect(2).ask("LPUSH q job")
+    cluster.heal()
+    cluster.run(1000)
+    assert cluster[2].ask("LLEN q") == [1]
+
+
+# -- a long outage ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fault", [freeze, partition])
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+def test_a_long_outage_closes_every_connection(node_id: int, fault: Callable[[Node, int], None]) -> None:
+    cluster = three_nodes(with_sentinel=True, leader_wait_ms=1500)
+    node = cluster[node_id]
+    clients = [node.connect_standalone(), node.connect(), node.connect(), node.connect_sentinel()]
+    bystander = cluster[3].connect_standalone()
+    clients[0].ask("BLPOP jobs 0")
+    clients[1].ask("SUBSCRIBE news")
+    fault(node, 3000)
+    cluster.run(500)
+    assert [(client.is_closed, client.take()) for client in clients] == [(True, b"")] * 4
+    assert (node.connect_standalone().ask("INCR n"), bystander.ask("INCR n")) == ([1], [2])
+    assert outages_of(node).count == 1
+
+
+@with_any_write
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+def test_nothing_is_resubmitted_after_a_long_outage(requests: list[str], node_id: int) -> None:
+    cluster = three_nodes(leader_wait_ms=1500)
+    client = cluster[node_id].connect_standalone()
+    client.socket.close = lambda: None  # as if it waited for unsent bytes
+    cluster.isolate(node_id)
+    client.ask(*requests)
+    freeze(cluster[node_id])
+    cluster.heal()
+    cluster.run(800)
+    assert cluster.leader.ask("GET k") == [None]
 
 
 def test_a_command_that_was_still_reading_does_not_write_afterward() -> None:
-    cluster = three_nodes(clock_drift_percent=40)
-    client = cluster[1].connect_standalone()
+    cluster = three_nodes()
+    client = cluster[2].connect_standalone()
     client.socket.close = lambda: None
     client.ask("WATCH other", "MULTI", "SET k old")
-    cluster.isolate(1)
-    cluster.run_until(lambda: not cluster[1].core.lease_is_valid(cluster[1].clock.ns))
     client.send("EXEC")
-    with pytest.MonkeyPatch.context() as patch:  # lose the ReadIndex requests for a while
-        patch.setattr(cluster[1].group.reads, "request_read_index", lambda _now_ns: None)
-        depose(cluster)
+    client.connection.retire()
     cluster.run(300)
-    assert cluster.leader.ask("GET k") == [b"new"]
+    assert cluster.leader.ask("GET k") == [None]
 
 
-def test_a_deposed_leader_closes_only_its_standalone_connections() -> None:
-    cluster = three_nodes(with_sentinel=True)
-    _idle, blocked, mixed = closed = [cluster[1].connect_standalone() for _ in range(3)]
-    blocked.ask("BLPOP jobs 0")
-    mixed.ask("HELLO 3", "SET a 1", "SUBSCRIBE news")
-    kept = [cluster[1].connect(), cluster[1].connect_sentinel(), cluster[2].connect_standalone()]
-    cluster.isolate(1)
-    cluster.run_until(lambda: not cluster[1].group.is_leader)
-    assert [(client.is_closed, client.take()) for client in closed] == [(True, b"")] * 3
-    kept.append(later := cluster[1].connect_standalone())
-    depose(cluster)
-    assert not any(client.is_closed for client in kept)
-    assert later.ask("INCR n") == [1]
-
-
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_a_subscriber_stays_until_it_sends_a_data_command(protocol: int) -> None:
-    cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.ask(f"HELLO {protocol}", "SUBSCRIBE news")
-    depose(cluster)
-    cluster.leader.ask("PUBLISH news hello")
-    assert client.replies() == [[b"message", b"news", b"hello"]]
-    assert client.ask("UNSUBSCRIBE", "PING", "SET k old") == [[b"unsubscribe", b"news", 0], b"PONG"]
+def test_a_subscriber_that_was_refused_is_disconnected_when_the_node_recovers() -> None:
+    """Client libraries resubscribe after a disconnect, but not after an error."""
+    cluster = three_nodes(leader_wait_ms=500)
+    partition(cluster[2], 2000)
+    client = cluster[2].connect()
+    assert error_prefix(*client.ask("SUBSCRIBE news")) == "CLUSTERDOWN"
+    cluster.run(500)
     assert client.is_closed
-    assert cluster.leader.ask("GET k") == [b"new"]
 
 
-@pytest.mark.parametrize(
-    ("requests", "reply"),
-    [
-        (["LPOP q"], b"job"),
-        (["BLPOP q 0"], [b"q", b"job"]),
-        (["WATCH q", "MULTI", "LPOP q", "EXEC"], [b"job"]),
-    ],
-)
-def test_a_deposed_leader_answers_its_proposals_that_commit(requests: list[str], reply: object) -> None:
+# -- events that are no outage, or need no action -----------------------------------------------
+
+
+def test_a_frozen_single_node_holds_and_closes_nothing() -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    freeze(node, 8000)
+    node.cluster.run(200)
+    assert client.ask("INCR n") == [1]
+
+
+@pytest.mark.parametrize("event", ["crash", "transfer", "long command", "clock step"])
+def test_an_ordinary_event_is_no_outage(event: str) -> None:
     cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.ask("RPUSH q job")
-    cluster.cut |= {(2, 1), (3, 1)}
-    client.ask(*requests, "PING", "SET k old")
-    depose(cluster)
-    assert (client.replies(), client.is_closed) == ([reply], True)
-    assert cluster.leader.ask("GET k") == [b"new"]
-
-
-def test_the_first_write_of_a_subscriber_is_not_resubmitted() -> None:
-    cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.ask("HELLO 3", "SUBSCRIBE news")
-    cluster.isolate(1)
-    client.send("SET k old")
-    depose(cluster)
-    assert (cluster.leader.ask("GET k"), client.is_closed) == ([b"new"], True)
-
-
-def test_a_subscriber_cannot_finish_its_transaction() -> None:
-    cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.ask("HELLO 3", "SUBSCRIBE news", "MULTI", "SET k old")
-    depose(cluster)
-    client.ask("EXEC")
-    assert cluster.leader.ask("GET k") == [b"new"]
+    clients = [cluster[node_id].connect_standalone() for node_id in (2, 3)]
+    match event:
+        case "crash":
+            cluster[1].is_stopped = True
+            cluster.run_until(lambda: cluster.leader is not cluster[1])
+        case "transfer":
+            cluster.elect(2)
+        case "long command":
+            freeze(cluster[2], 10_000, cpu_ms=10_000)
+        case "clock step":
+            for node in cluster.nodes.values():
+                node.clock.wall_offset_ms += 60_000
+    cluster.run(600)
+    assert [client.ask("INCR n") for client in clients] == [[1], [2]]
+    assert [outages_of(node).count for node in cluster.nodes.values()] == [0, 0, 0]
 
 
 def test_a_failed_transfer_does_not_excuse_a_later_election() -> None:
     cluster = three_nodes()
-    client = cluster[1].connect_standalone()
     cluster.isolate(2)
     cluster[1].group.transfer_to(2)
     cluster.run(600)
     cluster.heal()
-    freeze(cluster[1])
+    freeze(cluster[1], cpu_ms=500)
     cluster.run(300)
-    assert client.is_closed
+    assert outages_of(cluster[1]).is_holding
 
 
-def test_a_transfer_to_a_node_with_a_slow_disk_closes_nothing() -> None:
+def test_a_transfer_to_a_node_with_a_slow_disk_holds_nothing() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_standalone()
     cluster[2].disk.is_slow = True
@@ -175,7 +304,7 @@ def test_a_frozen_follower_drops_the_requests_of_closed_clients(requests: list[s
     staying.send("INCR n")
     cluster.run(30)
     leaving.end()
-    cluster.run(300)
+    finish_hold(cluster[2])
     assert (cluster[1].ask("GET k"), staying.replies()) == ([b"new"], [1])
 
 
@@ -229,7 +358,7 @@ def test_forwarded_writes_that_the_leader_has_suspended_do_not_resume() -> None:
     cluster.heal()
     step(cluster)
     client.end()
-    cluster.run(500)
+    finish_hold(cluster[2])
     assert cluster[1].ask("GET n") == [None]
 
 
@@ -268,7 +397,9 @@ def test_repeated_freezes_of_all_nodes_and_constant_input_only_delay_requests() 
                 node.clock.waited_ns += 2000 * MILLISECOND
             client.send(f"INCR n{node.node_id}")
         cluster.run(10)
-    assert [client.replies() for client in clients] == [list(range(1, 111))] * 3
+    assert clients[0].replies() == list(range(1, 111))
+    finish_hold(cluster[2])
+    assert [client.replies() for client in clients[1:]] == [list(range(1, 111))] * 2
 
 
 def test_a_second_freeze_extends_the_thaw() -> None:
@@ -283,7 +414,7 @@ def test_a_second_freeze_extends_the_thaw() -> None:
 
 
 def test_earlier_thaws_do_not_shorten_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thaw, "_TICKS_MAX", thaw._TICKS_MIN)
+    monkeypatch.setattr(outages, "_TICKS_MAX", outages._TICKS_MIN)
     node = single_node()
     for _ in range(2):
         freeze(node)
@@ -299,7 +430,7 @@ def test_a_leader_that_is_deposed_before_its_next_tick_thaws_only_after_a_stall(
     node.tick()
     if has_stalled:
         freeze(node, cpu_ms=500)
-    node.clients.context.thaw.on_deposed()
+    node.clients.context.outages.thaw.on_deposed()
     send_and_close(node.connect_standalone())
     assert node.ask("GET n") == [None if has_stalled else b"1"]
 
@@ -321,7 +452,7 @@ def test_a_leader_that_was_deposed_during_a_long_command_was_frozen() -> None:
     freeze(cluster[1], cpu_ms=500)
     cluster.run_until(lambda: not cluster[1].group.is_leader)
     send_and_close(cluster[1].connect_standalone())  # it was in the kernel's accept queue
-    cluster.run(300)
+    finish_hold(cluster[1])
     assert cluster.leader.ask("GET n") == [None]
 
 
@@ -337,7 +468,7 @@ def test_a_partitioned_node_drops_the_requests_of_a_client_that_gives_up(wait_ms
     cluster.run(wait_ms)
     client.end()
     cluster.heal()
-    cluster.run(500)
+    cluster.run(3000)
     assert cluster[1].ask("GET n") == [value]
 
 
@@ -352,7 +483,7 @@ def test_a_client_that_keeps_sending_while_it_waits_also_gives_up() -> None:
         cluster.run(100)
     client.end()
     cluster.heal()
-    cluster.run(500)
+    cluster.run(3000)
     assert cluster[1].ask("GET n") == [None]
 
 

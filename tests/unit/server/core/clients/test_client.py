@@ -157,7 +157,7 @@ def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
     client.ask("RPUSH list second")
     cluster.run(1500)
     cluster.heal()
-    cluster.run(800)
+    cluster.run(2300)  # includes the hold after the outage
     assert client.replies() == [1, 2]
 
 
@@ -381,7 +381,7 @@ def test_an_overwritten_write_is_forwarded_to_the_new_leader() -> None:
     cluster[2].tick()
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
     cluster.heal()
-    cluster.run(300)
+    cluster.run_until(lambda: client.owes_nothing)
     leader = cluster.leader
     assert leader is not None
     assert client.replies() == [b"OK", b"1", b"OK"]
@@ -416,7 +416,7 @@ def test_unproposed_writes_go_to_a_promptly_elected_leader(
     cluster.is_held = False
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
     cluster.heal()
-    cluster.run(300)
+    cluster.run_until(lambda: gathered.owes_nothing)
     assert proposed.replies() == [b"OK"]
     assert gathered.replies() == [1, b"1"]
 

@@ -341,7 +341,7 @@ def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None
         cluster.run(10)
     cluster.run_until(lambda: cluster[2].group.is_leader or cluster[3].group.is_leader)
     cluster.heal()
-    cluster.run(300)
+    cluster.run_until(lambda: not cluster[1].group.has_pending)
     client = cluster[1].connect_standalone()
     for _ in range(8):
         client.send([b"SET", b"a", bytes(300_000)])

@@ -36,7 +36,9 @@ def compute(cluster: Cluster, nodes: list[Node], ms: int) -> None:
 def lose_quorum(cluster: Cluster) -> None:
     for node_id in cluster.nodes:
         cluster.isolate(node_id)
-    cluster.run_until(lambda: all(node.clients.context.is_unavailable for node in cluster.nodes.values()))
+    cluster.run_until(
+        lambda: all(node.clients.context.outages.is_unavailable for node in cluster.nodes.values())
+    )
 
 
 def replication_of(client: Client) -> set[bytes]:
@@ -55,7 +57,7 @@ def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
     for node, client in zip(cluster.nodes.values(), clients, strict=True):
         client.send(f"INCR n{node.node_id}", f"GET n{node.node_id}")
     compute(cluster, [cluster[node_id] for node_id in busy_ids], 12_000)
-    assert not any(node.clients.context.is_unavailable for node in idle)
+    assert not any(node.clients.context.outages.is_unavailable for node in idle)
     cluster.run(3000)
     assert [client.replies() for client in clients] == [[1, b"1"]] * count
     assert {node.core.current_term for node in cluster.nodes.values()} == {term}
@@ -296,5 +298,5 @@ def test_an_unavailable_node_closes_its_sentinel_and_standalone_connections() ->
     cluster = three_nodes(with_sentinel=True)
     clients = cluster[2].connect_sentinel(), cluster[2].connect_standalone(), cluster[2].connect()
     cluster.isolate(2)
-    cluster.run_until(lambda: cluster[2].clients.context.is_unavailable)
+    cluster.run_until(lambda: cluster[2].clients.context.outages.is_unavailable)
     assert [client.is_closed for client in clients] == [True, True, False]

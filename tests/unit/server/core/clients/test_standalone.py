@@ -326,7 +326,8 @@ def test_a_follower_that_waits_for_a_snapshot_rejects_writes() -> None:
     late.send("INCR b")
     cluster[3].copies.is_slow = False
     cluster.run(200)
-    assert late.replies() == [1]
+    assert (late.replies(), late.is_closed) == ([], True)
+    assert cluster[2].connect_like_http().ask("INCR b") == [1]
 
 
 def test_a_write_that_was_answered_unknown_is_not_sent_again() -> None:
