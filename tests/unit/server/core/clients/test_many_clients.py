@@ -117,3 +117,16 @@ def test_the_buffer_of_an_idle_client_is_reported_until_it_is_empty() -> None:
     node.ask("RPUSH q a")
     node.cluster.run_seconds(2)
     assert info_of(node, "mem_clients_normal") < 10_000
+
+
+@pytest.mark.parametrize(("cpu_us", "is_paused"), [(15, False), (1000, True)])
+def test_reading_pauses_only_after_it_has_used_as_much_cpu_time_as_pausing_costs(
+    cpu_us: int, is_paused: bool
+) -> None:
+    node = single_node()
+    clients = [node.connect_standalone() for _ in range(MANY)]
+    for client in clients:
+        node.clock.advance(1)
+        node.clock.waited_ns += (1000 - cpu_us) * 1000
+        client.send("PING")
+    assert {client.socket.is_reading() for client in clients} == {not is_paused}
