@@ -21,10 +21,19 @@ def test_all_members_stay_listed_through_an_outage_and_while_they_return() -> No
     cluster = three_nodes()
     cluster[2].is_stopped = cluster[3].is_stopped = True
     for second in range(25):
-        assert listed_count(cluster[1]) == 3
+        assert cluster[1].server.is_unavailable or listed_count(cluster[1]) == 3
         cluster[2].is_stopped = second < 20
         cluster.run_seconds(1)
-    assert cluster.leader is not None
+    assert listed_count(cluster[1]) == 3
+
+
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+def test_an_isolated_node_does_not_report_its_old_slot_map(node_id: int) -> None:
+    cluster = three_nodes(leader_wait_ms=500)
+    cluster.isolate(node_id)
+    cluster.run(2000)
+    replies = cluster[node_id].ask("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES")
+    assert [str(each).split()[0] for each in replies] == ["CLUSTERDOWN"] * 3
 
 
 @pytest.mark.slow

@@ -198,4 +198,4 @@ def test_a_removed_member_is_published_as_down(cluster: Cluster) -> None:
 def test_a_node_without_quorum_offers_no_replica(cluster: Cluster) -> None:
     cluster.isolate(2)
     cluster.run_until(lambda: cluster[2].server.reports_loading)
-    assert flags_by_port(cluster[2]) == {6002: DOWN, 6003: DOWN}
+    assert cluster[2].connect_sentinel().ask(REPLICAS) == []

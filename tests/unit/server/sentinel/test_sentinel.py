@@ -13,8 +13,6 @@ from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Cluster, three_nodes
 from tests.unit.server.sentinel.replies import ADDRESS, address_of, fields_of
 
-NO_LEADER = "LOADING this node has no leader; try another Sentinel"
-
 
 @pytest.fixture
 def cluster() -> Cluster:
@@ -93,7 +91,6 @@ def test_other_sentinels_and_the_quorum_follow_the_connections(cluster: Cluster)
     others = [fields_of(each) for each in client.ask("SENTINEL sentinels mymaster")[0]]
     assert [(each["ip"], each["port"], each["flags"]) for each in others] == [
         ("127.0.0.1", "26002", "sentinel"),
-        ("127.0.0.1", "26003", "s_down,sentinel,disconnected"),
     ]
     assert texts(client, "SENTINEL ckquorum mymaster")[0].startswith("OK 2 usable Sentinels. ")
     cluster.isolate(2)
@@ -112,13 +109,9 @@ def test_a_query_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -> N
     assert client.replies() == [address_of(cluster[2].group.leader_id), b"PONG"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("node_id", [1, 3])
+@pytest.mark.parametrize("node_id", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_an_isolated_node_sends_its_clients_to_the_next_sentinel(cluster: Cluster, node_id: int) -> None:
-    """Connections are closed once. Each later query gets a reply that sends the client elsewhere.
-
-    Later clients do not wait again. Celery asks about ten times before it works.
-    """
+    """Existing and new connections are closed until the node has a leader again."""
     node = cluster[node_id]
     wait_ms = node.settings.config.leader_wait_ms
     subscriber = node.connect_sentinel()
@@ -130,16 +123,10 @@ def test_an_isolated_node_sends_its_clients_to_the_next_sentinel(cluster: Cluste
     assert not subscriber.is_closed
     cluster.run_until(lambda: subscriber.is_closed, ms_max=1500)
     assert asking.is_closed
-    later = node.connect_sentinel()
-    address, (master,) = later.ask(ADDRESS, "SENTINEL masters")
-    assert address is None
-    assert fields_of(master)["flags"] == "s_down,master,disconnected"
-    assert texts(later, "SENTINEL master mymaster", "PING") == [NO_LEADER, "PONG"]
-    assert b"status=sdown" in later.ask("INFO sentinel")[0]
-    cluster.run(wait_ms + 1000)
+    assert node.connect_sentinel().is_closed
     cluster.heal()
     cluster.run_until(lambda: not node.server.reports_loading)
-    assert later.ask(ADDRESS) == [address_of(node.group.leader_id)]
+    assert node.connect_sentinel().ask(ADDRESS) == [address_of(node.group.leader_id)]
 
 
 def test_a_query_is_rejected_if_only_the_connection_to_the_leader_is_missing(cluster: Cluster) -> None:
@@ -152,7 +139,7 @@ def test_a_query_is_rejected_if_only_the_connection_to_the_leader_is_missing(clu
     cluster.run(250)
     assert client.replies() == []
     cluster.run(100)
-    assert client.replies() == [None]
+    assert (client.replies(), client.is_closed) == ([], True)
 
 
 # -- events ---------------------------------------------------------------------------------
