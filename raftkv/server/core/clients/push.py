@@ -56,7 +56,8 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
 
     `push_buffers` is keyed by client id. In RESP2, only a subscribed REDIRECT target can be notified.
     """
-    if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
+    own = push_buffers[tracker.client_id]
+    if own.session.connection.is_lost and keys is not None:  # its login may be revoked
         return
     if own.session.node.lacks_users:  # key names are data
         keys = None
@@ -69,6 +70,15 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
         _push(target, b">2\r\n$10\r\ninvalidate\r\n" + encode(keys, protocol))
     elif tracker.redirect_id and target.session.is_subscribed:
         _push(target, encode([b"message", INVALIDATIONS, keys], protocol))
+
+
+def flush_redirected_cache(push_buffers: dict[int, PushBuffer], session: Session) -> None:
+    """After the node has closed a tracking connection, tell its REDIRECT target to flush its cache.
+
+    The client watches only the target, so it would not notice that its keys are no longer tracked.
+    """
+    if session.tracker and session.tracker.redirect_id and session.sentinel is None:
+        send_invalidation(push_buffers, session.tracker, None)
 
 
 def cached_keys(tracker: Tracker, requests: Requests) -> tuple[list[bytes], bool]:

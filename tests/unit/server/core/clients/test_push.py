@@ -351,3 +351,28 @@ def test_monitor_truncates_long_calls_and_long_scripts() -> None:
         assert [line[-16:] for line in script_lines(monitor)] == [b'x" "(truncated)"'] * 32 + [
             b'"(truncated)"'
         ]
+
+
+@pytest.mark.parametrize("mode", ["", "BCAST"])
+@pytest.mark.parametrize("end", ["request timeout", "idle timeout", "TCP timeout", "kill", "quit", "close"])
+def test_the_redirect_target_flushes_its_cache_unless_the_client_ended_the_tracking(
+    end: str, mode: str
+) -> None:
+    cluster = three_nodes(request_timeout_ms=200, timeout=int(end == "idle timeout"))
+    target, client = (cluster[2].connect_standalone() for _ in range(2))
+    target.ask("SUBSCRIBE __redis__:invalidate")
+    client.ask(f"CLIENT TRACKING ON REDIRECT {target.connection.client_id} {mode}", "GET a")
+    match end:
+        case "request timeout":
+            cluster.cut.add((2, 1))
+            client.send("SET b 1")
+        case "TCP timeout":
+            client.connection.connection_lost(TimeoutError())
+        case "kill":
+            cluster[2].ask(f"CLIENT KILL ID {client.connection.client_id}")
+        case "quit":
+            client.send("QUIT")
+        case "close":
+            client.end()
+    cluster.run_until(lambda: client.connection.state.is_lost)
+    assert target.replies() == [[b"message", b"__redis__:invalidate", None]] * (end not in ("quit", "close"))
