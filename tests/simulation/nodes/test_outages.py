@@ -254,3 +254,34 @@ async def test_ordinary_events_are_no_outage(world: World, names: str, event: st
             stopped.start()
             await world.until_healthy(group)
     assert world.logged("outage") == []
+
+
+# -- tools --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "tool", ["drain", *(pytest.param(each, marks=pytest.mark.slow) for each in ("backup", "export"))]
+)
+@scenario
+async def test_a_tool_continues_after_its_node_has_closed_all_connections(world: World, tool: str) -> None:
+    _, victim, _ = await world.bootstrap()
+    outage = asyncio.create_task(inject(world, "process", [victim], 5.5))
+    await asyncio.sleep(5)
+    await world.cli(tool, *(() if tool == "drain" else (world.path / "output",)), node=victim)
+    await outage
+    assert world.logged("outage", text="closing", on=victim)
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_comparison_continues_in_the_same_database(world: World) -> None:
+    _, victim, _ = await world.bootstrap()
+    (source,) = await world.bootstrap("s")
+    for node in (victim, source):
+        await node.call("EVAL", "redis.call('SELECT', 1) for n = 1, 3000 do redis.call('SET', n, n) end", 0)
+    process = world.spawn("compare", f"redis://s:{STANDALONE_PORT}", node=victim)
+    await world.until(lambda: victim.server.clients.context.calls[b"scan"])
+    await inject(world, "process", [victim], 6)
+    result = await world.wait(process)
+    assert result.returncode == 0, result
+    assert world.logged("outage", text="closing", on=victim)
