@@ -16,6 +16,10 @@ from raftkv.engine.status import ErrorCode
 
 #: How long to wait for a joining node, which may still be starting, or restarting after its removal.
 _START_SECONDS = 10.0
+#: How long to wait for a member to release its clients. It exceeds the member's own timeout.
+_RELEASE_SECONDS = 20.0
+#: The lag, in entries, at which the leader promotes a learner; see `RaftConfig.promotion_lag_entries_max`.
+_REPLACEMENT_LAG_MAX = 64
 _IN_PROGRESS = "the change is in progress; check it with `raftkv member list`"
 
 #: A member's id, or its host, port and peer port.
@@ -44,11 +48,13 @@ async def add(
     *,
     is_learner: bool = False,
     replaced_id: int | None = None,
+    lag_max: int = 0,
 ) -> MemberRow:
     """Add the node at `address` to the cluster, optionally replacing the voter `replaced_id`.
 
-    Return the new member once it is a voter (with `is_learner`, a caught-up learner) and any replaced member
-    is removed. `address` has the node's client port, and `peer_port` is its Raft port.
+    Return the new member once it is a voter (with `is_learner`, a learner that lags by at most `lag_max`
+    entries) and any replaced member is removed. `address` has the node's client port, and `peer_port` is its
+    Raft port.
     """
     words = ["ADD"] if replaced_id is None else ["REPLACE", str(replaced_id)]
     words += ["LEARNER"] * is_learner + [address.host, str(address.port), "PEERPORT", str(peer_port)]
@@ -78,10 +84,38 @@ async def add(
             raise AdminError(f"node {node_id} was removed while it was catching up")
         row = rows[node_id]
         _report_catch_up(cluster.reporter, row)
-        has_caught_up = row.is_voting or (is_learner and row.state == "replicate" and row.lag == 0)
+        is_close = row.state == "replicate" and row.lag is not None and row.lag <= lag_max
+        has_caught_up = row.is_voting or (is_learner and is_close)
         if has_caught_up and replaced_id not in rows:
             return row
         await cluster.pause(_IN_PROGRESS)
+
+
+async def replace(cluster: ClusterClient, old_id: int, address: Address, peer_port: int) -> MemberRow:
+    """Replace the voter `old_id`, like `add`. It serves its clients until the new node has caught up."""
+    old = _running(await cluster.members(), old_id)
+    if old is not None and old.is_voting:
+        new = await add(cluster, address, peer_port, is_learner=True, lag_max=_REPLACEMENT_LAG_MAX)
+        if not new.is_voting:  # otherwise the leader rejects the replacement
+            await _release_clients(cluster, old)
+    return await add(cluster, address, peer_port, replaced_id=old_id)
+
+
+def _running(rows: list[MemberRow], node_id: int) -> MemberRow | None:
+    return next((row for row in rows if row.id == node_id and row.state != "unreachable"), None)
+
+
+async def _release_clients(cluster: ClusterClient, row: MemberRow) -> None:
+    """Have a member disconnect its clients gracefully, or warn if that fails.
+
+    The member serves again when `cluster` closes its connections, unless it was removed by then.
+    """
+    node = Address(row.host, row.port, cluster.tls)
+    try:
+        await cluster.on_node(node, "RAFT", "RELEASE", row.name, seconds_max=_RELEASE_SECONDS)
+    except AdminError as failure:
+        cluster.reporter.message(f"warning: the clients of node {row.id} will be cut off abruptly: {failure}")
+    cluster.restart_timeout()
 
 
 async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
@@ -117,6 +151,10 @@ async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
 
 async def remove(cluster: ClusterClient, node_id: int) -> bool:
     """Remove a member. Return False if it was already removed. Raises AdminError on rejection or timeout."""
+    rows = await cluster.members()
+    has_successor = any(row.is_voting and row.id != node_id for row in rows)
+    if has_successor and (leaving := _running(rows, node_id)):
+        await _release_clients(cluster, leaving)
     was_asked = False
     while True:
         await cluster.members()

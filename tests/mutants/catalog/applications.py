@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.admin import members
 from raftkv.engine.group.forwarding import ForwardOutbox
 from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.writes import Writes
@@ -101,6 +102,11 @@ MUTANTS = (
         "stopping_node_hands_out_jobs",
         returning(BlockedKeys, "close", None),
         killed_by="simulation/nodes/test_shutdown.py::test_workers_can_record_every_job_that_they_took",
+    ),
+    Mutant(
+        "member_is_removed_with_its_clients",
+        returning(members, "_running", None),
+        killed_by="simulation/nodes/test_shutdown.py::test_a_removal_loses_no_job",
     ),
     Mutant(
         "ordinary_requests_wait_for_slow_readers",

@@ -157,3 +157,56 @@ async def test_workers_can_record_every_job_that_they_took(
     popped_count = 59 - await other.call("LLEN", "list") - await other.call("ZCARD", "zset")
     read_count, *_ = await other.call("XPENDING", "stream", "g")
     assert (popped_count, read_count, await other.call("GET", "recorded")) == (3, 1, b"4")
+
+
+# -- the removal of a running member ------------------------------------------------------------
+
+
+@pytest.mark.parametrize("position", [0, pytest.param(1, marks=pytest.mark.slow)], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    "command", ["remove", *(pytest.param(each, marks=pytest.mark.slow) for each in ("replace", "set"))]
+)
+@scenario
+async def test_a_removal_loses_no_job(world: World, command: str, position: int) -> None:
+    group = await world.bootstrap()
+    leaving = group.pop(position)
+    other = group[-1]
+    words = [each.address for each in (group if command == "set" else [leaving])]
+    if command == "replace":
+        words += [each.address for each in world.start("d", other.name)]
+    await other.call("RPUSH", "list", *range(200))
+    worker = asyncio.create_task(work(leaving, "BRPOP list 0"))
+    await asyncio.sleep(0.05)
+
+    result = await world.cli("member", command, *words, node=leaving)
+    await worker
+
+    assert "warning" not in result.stderr
+    assert int(await other.call("GET", "recorded") or 0) == 200 - await other.call("LLEN", "list")
+
+
+@pytest.mark.parametrize("is_silent", [False, pytest.param(True, marks=pytest.mark.slow)])
+@scenario
+async def test_a_node_that_is_not_removed_serves_again(world: World, is_silent: bool) -> None:
+    (node,) = await world.bootstrap("a")
+    await node.call("RPUSH", "list", "job")
+    assert str(await node.call("RAFT", "RELEASE", "other")).startswith("ERR")
+    tool = await node.connect()
+    tool.send([("RAFT", "RELEASE", await node.call("CLUSTER", "MYID", port=CLUSTER_PORT))])
+    assert await tool.receive(world.now + 5) == b"OK"
+    assert str(await node.call("BRPOP", "list", 0)).startswith("LOADING")
+    assert node.server.unready_reason() == "being removed"
+    if not is_silent:
+        tool.close()
+    await world.event("release", seconds=65 if is_silent else 2)
+    assert await node.call("BRPOP", "list", 0) == [b"list", b"job"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+@scenario
+async def test_a_node_that_does_not_respond_can_be_removed(world: World, fault: str) -> None:
+    leader, victim, other = await world.bootstrap()
+    getattr(victim, fault)()
+    await world.cli("member", "remove", victim.address, node=leader)
+    await world.until_healthy([leader, other])
