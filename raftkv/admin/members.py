@@ -155,9 +155,9 @@ async def remove(cluster: ClusterClient, node_id: int) -> bool:
     has_successor = any(row.is_voting and row.id != node_id for row in rows)
     if has_successor and (leaving := _running(rows, node_id)):
         await _release_clients(cluster, leaving)
+        await cluster.members()  # the leader may have changed
     was_asked = False
     while True:
-        await cluster.members()
         try:
             if await cluster.try_on_leader("RAFT", "REMOVE", str(node_id)) is not None:
                 return True
@@ -167,6 +167,7 @@ async def remove(cluster: ClusterClient, node_id: int) -> bool:
             raise
         was_asked = True
         await cluster.pause(_IN_PROGRESS)
+        await cluster.members()
 
 
 async def transfer(cluster: ClusterClient, node_id: int | None) -> int:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
-from tests.support.wire import AsyncWire, NoAnswer
+from tests.support.wire import AsyncWire
 
 
 async def send(machine: Machine, *words: str | int) -> AsyncWire:
@@ -51,12 +51,10 @@ async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(wor
     new = await world.leader(others)
     assert await new.call("RPUSH", "jobs", "b") == 1
     world.heal()
-    if fate == "committed":
-        assert (await reply_of(producer), await reply_of(first)) == (1, [b"jobs", b"a"])
-    for client in (producer, first, second):
-        with pytest.raises(NoAnswer, match="closed"):
-            await reply_of(client)
-    assert await old.call("LRANGE", "jobs", 0, -1) == [b"b"]
+    assert await reply_of(producer) == (1 if fate == "committed" else 2)
+    jobs = [(await reply_of(client))[1] for client in (first, second)]
+    assert jobs == ([b"a", b"b"] if fate == "committed" else [b"b", b"a"])
+    assert await old.call("LLEN", "jobs") == 0
 
 
 @pytest.mark.slow

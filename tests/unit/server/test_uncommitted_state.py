@@ -190,7 +190,8 @@ def test_another_leaders_entry_answers_no_lost_write() -> None:
     cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     assert (cluster.leader or cluster[1]).ask("INCRBY n 100") == [100]
     cluster.heal()
-    cluster.run(500)
+    cluster.run_until(lambda: clients[1].owes_nothing)
+    cluster.run(200)
     assert [client.replies() for client in clients] == [[101], [111]]
     assert_equal_rows(cluster)
 
@@ -209,7 +210,7 @@ def test_a_write_without_changes_sees_all_finished_writes() -> None:
     client = old.connect()
     client.ask("SETNX k 2")
     cluster.heal()
-    cluster.run(500)
+    cluster.run_until(lambda: client.owes_nothing)
     assert client.replies() == [1]
 
 

@@ -289,7 +289,7 @@ def test_writes_abandoned_by_their_follower_do_not_resume(cut_ms: int, parked_co
     assert (client.is_closed, count_parked_sources(cluster)) == (True, parked_count)
     done_count = count_pushes(cluster)
     cluster.heal()
-    cluster.run(500)
+    cluster.run_until(lambda: not cluster[2].clients.context.outages.is_holding)
     other = cluster[2].connect_standalone()
     other.send("INCR n")
     assert stepped_replies(other) == [1]

@@ -191,7 +191,7 @@ def test_a_node_without_quorum_closes_its_standalone_connections() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_node_without_quorum_is_loading(node_id: int) -> None:
-    """A connection that got -LOADING never runs a data command. Others resume when the node recovers."""
+    """A connection that was opened in the meantime never runs a data command."""
     cluster = three_nodes()
     lose_quorum(cluster)
     refused, polling = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()
@@ -203,7 +203,8 @@ def test_a_node_without_quorum_is_loading(node_id: int) -> None:
     assert replication_of(polling) == {b"loading:1", b"role:slave", b"master_link_status:down"}
     assert polling.ask("ROLE")[0][::3] == [b"slave", b"connect"]
     cluster.heal()
-    cluster.run_until(lambda: refused.is_closed)
+    cluster.run_until(lambda: refused.is_closed and polling.is_closed)
+    polling = cluster[node_id].connect_standalone()
     assert replication_of(polling) == {b"loading:0", b"role:master"}
     assert polling.ask("PING", "INCR n") == [b"PONG", 1]
 

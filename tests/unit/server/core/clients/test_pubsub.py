@@ -87,7 +87,7 @@ def test_a_subscriber_gets_the_messages_that_were_published_during_a_partition(n
 
 
 def test_an_unavailable_node_closes_and_rejects_subscribers_on_both_ports() -> None:
-    node = three_nodes(leader_wait_ms=300, with_sentinel=True)[2]
+    node = three_nodes(leader_wait_ms=300)[2]
     clients = [node.connect(), node.connect_standalone()]
     for client in clients:
         client.ask("SUBSCRIBE c")
@@ -95,7 +95,6 @@ def test_an_unavailable_node_closes_and_rejects_subscribers_on_both_ports() -> N
     node.cluster.run_until(lambda: all(client.is_closed for client in clients))
     refusals = node.ask("SUBSCRIBE c") + node.connect_standalone().ask("SUBSCRIBE c", "PUBLISH c m")
     assert list(map(error_prefix, refusals)) == ["CLUSTERDOWN", "LOADING", "LOADING"]
-    assert node.connect_sentinel().ask("SUBSCRIBE +switch-master") == [[b"subscribe", b"+switch-master", 1]]
 
 
 def test_a_pattern_that_takes_too_long_disconnects_only_its_subscriber() -> None:

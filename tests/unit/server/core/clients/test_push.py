@@ -361,7 +361,7 @@ def test_the_redirect_target_flushes_its_cache_unless_the_client_ended_the_track
     cluster = three_nodes(request_timeout_ms=200, timeout=int(end == "idle timeout"))
     target, client = (cluster[2].connect_standalone() for _ in range(2))
     target.ask("SUBSCRIBE __redis__:invalidate")
-    client.ask(f"CLIENT TRACKING ON REDIRECT {target.connection.client_id} {mode}", "GET a")
+    client.ask(f"CLIENT TRACKING ON REDIRECT {target.connection.client_id} {mode}".strip(), "GET a")
     match end:
         case "request timeout":
             cluster.cut.add((2, 1))
