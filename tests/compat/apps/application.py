@@ -5,6 +5,7 @@ The programs are in `workers/`. They get these variables:
 * APP_URL: `redis://host:port/db`, or `redis://name/db` with the Sentinel master name.
 * APP_SENTINELS: the `host:port` of each Sentinel, or nothing.
 * APP_JOURNAL: a file. Each run of a job appends its number here.
+* APP_JOB_SECONDS: how long each job takes.
 
 A producer runs its action for each number on standard input, and prints "ok" or the error. The action `send`
 enqueues a job. `schedule` adds 100 delayed jobs that are due, beginning with that number.
@@ -58,6 +59,7 @@ class Application:
         sentinels: Sequence[tuple[str, int]] = (),
         db: int = 0,
         python: str = sys.executable,
+        job_seconds: float = 0,
     ) -> None:
         """The application uses either a standalone `port`, or the addresses of `sentinels`."""
         self.db = db
@@ -70,6 +72,7 @@ class Application:
             "APP_URL": self.url,
             "APP_SENTINELS": " ".join(f"{host}:{port}" for host, port in sentinels),
             "APP_JOURNAL": str(self.journal),
+            "APP_JOB_SECONDS": str(job_seconds),
         }
         self._processes: list[subprocess.Popen[str]] = []
 

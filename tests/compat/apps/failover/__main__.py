@@ -12,19 +12,22 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from tests.compat.apps.failover.counts import Anomaly, Outcome
+from tests.compat.apps.failover.deployments import DOWN_AFTER_MS
 from tests.compat.apps.failover.experiment import FAULTS, SETUPS, TABLE_FAULTS, Experiment
-from tests.compat.apps.failover.workloads import QUEUES, REDIS_PY_WORKLOADS
+from tests.compat.apps.failover.workloads import CLUSTER_ORDERS, QUEUES, REDIS_PY_WORKLOADS
 from tests.robustness.chaos.isolation import unavailable_reason
 
 Outcomes = dict[str, Outcome]
 
 
 def anomaly_cells(outcomes: Outcomes) -> dict[str, str]:
-    """Return the text for each column. Job queues are listed separately, and redis-py clients summed."""
+    """Return the text for each column. The redis-py clients of the standalone port are summed."""
     cells = {}
     for anomaly in Anomaly:
         counts = {name: outcome.anomalies.get(anomaly, 0) for name, outcome in outcomes.items()}
-        parts = [f"{count} {name}" for name, count in counts.items() if count and name in QUEUES]
+        parts = [
+            f"{count} {name}" for name, count in counts.items() if count and name not in REDIS_PY_WORKLOADS
+        ]
         if total := sum(counts[name] for name in REDIS_PY_WORKLOADS):
             parts.insert(0, str(total))
         cells[anomaly.value] = ", ".join(parts) or "0"
@@ -34,8 +37,8 @@ def anomaly_cells(outcomes: Outcomes) -> dict[str, str]:
 def pause_cells(outcomes: Outcomes) -> dict[str, str]:
     """Return the longest pause and the slowest call of each library, in seconds."""
     libraries = {"redis-py": [outcomes[name] for name in REDIS_PY_WORKLOADS]}
-    libraries |= {name: [outcome] for name, outcome in outcomes.items() if name in QUEUES}
-    cells = {}
+    libraries |= {name: [outcome] for name, outcome in outcomes.items() if name not in REDIS_PY_WORKLOADS}
+    cells = {"redis-py": "", CLUSTER_ORDERS: "n/a"}
     for library, group in libraries.items():
         pause_s = max(each.pause_s for each in group)
         slowest_call_s = max(each.slowest_call_s for each in group)
@@ -105,6 +108,7 @@ def main() -> None:
             results[experiment] = experiment.run(directory)
         report_progress(results[experiment])
     print_table(results, anomaly_cells)
+    print(f"\nRedis Sentinel has `down-after-milliseconds {DOWN_AFTER_MS}`. Its default is 30000.")
     print("\nThe longest pause (and the slowest call), in seconds:\n")
     print_table(results, pause_cells)
 

@@ -31,10 +31,11 @@ min-replicas-to-write 1
 repl-diskless-sync-delay 0
 """
 #: With the default timeouts, a failover would start after 30 s, and be retried after 6 minutes.
+DOWN_AFTER_MS = 1000
 _SENTINEL_SETTINGS = """
 port 26379
 sentinel monitor {name} {master} 6379 2
-sentinel down-after-milliseconds {name} 1000
+sentinel down-after-milliseconds {name} {down_after_ms}
 sentinel failover-timeout {name} 5000
 """
 
@@ -47,6 +48,7 @@ class Deployment(ABC):
         self.hosts = {number: replace(host, name="") for number, host in enumerate(self.network.open(), 1)}
         self.servers: dict[int, Address] = {}
         self.sentinels: dict[int, Address] = {}
+        self.cluster_ports: list[Address] = []
 
     @abstractmethod
     def wait_until_healthy(self) -> int:
@@ -76,6 +78,7 @@ class Raftkv(Deployment):
         for node in self._cluster.nodes:
             self.servers[node.node_id] = (node.host.address, node.standalone_port)
             self.sentinels[node.node_id] = (node.host.address, node.sentinel_port)
+            self.cluster_ports.append((node.host.address, node.port))
         self._cluster.start()
 
     def wait_until_healthy(self) -> int:
@@ -128,7 +131,9 @@ class RedisWithSentinel(Deployment):
         super().__init__()
         self._directories = {host: directory / f"redis-{host}" for host in HOSTS}
         self._processes: dict[int, list[subprocess.Popen[bytes]]] = {host: [] for host in HOSTS}
-        sentinel_settings = _SENTINEL_SETTINGS.format(name=SENTINEL_NAME, master=self.hosts[1].address)
+        sentinel_settings = _SENTINEL_SETTINGS.format(
+            name=SENTINEL_NAME, master=self.hosts[1].address, down_after_ms=DOWN_AFTER_MS
+        )
         for host, home in self._directories.items():
             self.servers[host] = (self.hosts[host].address, 6379)
             self.sentinels[host] = (self.hosts[host].address, 26379)

@@ -16,7 +16,15 @@ from redis import Redis
 from tests.compat.apps.failover.counts import Anomaly, Outcome, longest_pause, unanswered
 from tests.compat.apps.failover.deployments import Deployment, Raftkv, RaftkvWithService, RedisWithSentinel
 from tests.compat.apps.failover.network import unplugged
-from tests.compat.apps.failover.workloads import QUEUES, REDIS_PY_WORKLOADS, Route, Workload
+from tests.compat.apps.failover.workloads import (
+    CLUSTER_ORDERS,
+    QUEUES,
+    REDIS_PY_WORKLOADS,
+    ClusterRoute,
+    Orders,
+    Route,
+    Workload,
+)
 from tests.compat.apps.servers import HOSTS
 from tests.robustness.chaos.isolation import run_inside
 from tests.robustness.consistency.links import links_between
@@ -26,7 +34,7 @@ _POLL_SECONDS = 0.25
 #: The applications run undisturbed for this long before each fault or restart.
 _WARM_UP_SECONDS = 2
 #: The load continues at least this long after the fault, so that TCP can retransmit abandoned requests.
-_COOL_DOWN_SECONDS = 5
+_COOL_DOWN_SECONDS = 6
 #: Celery needs more than a minute if its first Sentinel stays down, also with Redis.
 _RECOVERY_SECONDS_MAX = 3 * SECONDS_MAX
 
@@ -61,7 +69,9 @@ SETUPS = {
 TABLE_FAULTS = {
     "restart": Fault("Rolling restart", "rolling restart", restart_count=len(HOSTS)),
     "kill": Fault("`kill -9`", "kill", 10),
+    "stall": Fault("Freeze, 1.2 s", "freeze", 1.2),
     "freeze": Fault("Freeze, 15 s", "freeze", 15),
+    "pause": Fault("Paused machine, 8 s", "pause", 8),
     "outage-2": Fault("Outage, 2 s", "outage", 2),
     "outage-4": Fault("Outage, 4 s", "outage", 4),
     "outage-10": Fault("Outage, 10 s", "outage", 10),
@@ -97,8 +107,13 @@ def _measure(experiment: Experiment, directory: Path) -> dict[str, Outcome]:
     hosts = _leader_first(deployment)
     route = Route([deployment.sentinels[host] for host in hosts] if setup.uses_sentinel else [])
     workloads: dict[str, Workload] = {name: start(route) for name, start in REDIS_PY_WORKLOADS.items()}
-    for db, name in enumerate(experiment.queues, 1):
-        workloads[name] = QUEUES[name](route, directory, db, experiment.jobs_per_second)
+    if deployment.cluster_ports:
+        workloads[CLUSTER_ORDERS] = Orders(ClusterRoute(deployment.cluster_ports), "cluster-order")
+    queues = {
+        name: QUEUES[name](route, directory, db, experiment.jobs_per_second)
+        for db, name in enumerate(experiment.queues, 1)
+    }
+    workloads |= queues
 
     def stalled(since: float) -> list[str]:
         return [name for name, each in workloads.items() if not each.has_worked_since(since)]
@@ -108,10 +123,16 @@ def _measure(experiment: Experiment, directory: Path) -> dict[str, Outcome]:
         _wait_at_most(lambda: not stalled(since), _RECOVERY_SECONDS_MAX)
         assert not stalled(since), f"no progress: {stalled(since)}"
 
+    def prepare_fault() -> None:
+        wait_for_progress()
+        for queue in queues.values():
+            queue.begin_backlog()
+        _wait_at_most(lambda: not any(each.is_in_burst for each in queues.values()), SECONDS_MAX)
+
     wait_for_progress()  # the programs have started
-    wait_for_progress()
+    prepare_fault()
     began = time.monotonic()
-    _inject(experiment, deployment, wait_for_progress)
+    _inject(experiment, deployment, prepare_fault, wait_for_progress)
     repaired = time.monotonic()
     deployment.wait_until_healthy()
     calm = max(time.monotonic(), repaired + _COOL_DOWN_SECONDS)
@@ -142,7 +163,12 @@ def _measure(experiment: Experiment, directory: Path) -> dict[str, Outcome]:
     return outcomes
 
 
-def _inject(experiment: Experiment, deployment: Deployment, wait_for_progress: Callable[[], None]) -> None:
+def _inject(
+    experiment: Experiment,
+    deployment: Deployment,
+    prepare_fault: Callable[[], None],
+    wait_for_progress: Callable[[], None],
+) -> None:
     """Inject the fault, and repair it."""
     fault = experiment.fault
     hosts = _leader_first(deployment)
@@ -150,7 +176,7 @@ def _inject(experiment: Experiment, deployment: Deployment, wait_for_progress: C
         for count in range(fault.restart_count):
             if count:
                 deployment.wait_until_healthy()
-                wait_for_progress()
+                prepare_fault()
             # A rolling restart takes the leader last. Repeated restarts always hit a node with clients.
             follows_leader = fault.kind == "restarts" and experiment.setup.uses_sentinel
             host = deployment.wait_until_healthy() if follows_leader else hosts[(count + 1) % len(hosts)]
@@ -174,6 +200,9 @@ def _failed(deployment: Deployment, host: int, kind: str) -> Iterator[None]:
             deployment.signal(host, signal.SIGSTOP)
             yield
             deployment.signal(host, signal.SIGCONT)
+        case "pause":
+            with _failed(deployment, host, "freeze"), unplugged(deployment.hosts[host]):
+                yield
         case "outage":
             with unplugged(deployment.hosts[host]):
                 yield

@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import Popen
 
-from redis import Redis, RedisError, Sentinel
+from redis import Redis, RedisCluster, RedisError, Sentinel
 from redis.backoff import ConstantBackoff
+from redis.exceptions import RedisClusterException
 from redis.retry import Retry
 
 from tests.compat.apps.application import SENTINEL_NAME, Application, ask
@@ -39,6 +40,8 @@ _LOCK_TTL_SECONDS = 10
 _LOCK_HOLD_SECONDS = 0.2
 #: A queue is idle once no job has run for this long.
 _IDLE_SECONDS = 2
+#: Each queue is filled to this many jobs before a fault, because idle workers have no jobs to lose.
+_BACKLOG_COUNT = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +55,33 @@ class Route:
             return Sentinel(self._rotated(index)).master_for(SENTINEL_NAME)
         return Redis(*SERVICE_ADDRESS)
 
-    def application(self, index: int, directory: Path, db: int) -> Application:
+    def application(self, index: int, directory: Path, db: int, job_seconds: float = 0) -> Application:
         host, port = SERVICE_ADDRESS
         sentinels = self._rotated(index)
-        return Application(directory, host=host, port=port, sentinels=sentinels, db=db, python=_APPS_PYTHON)
+        return Application(
+            directory,
+            host=host,
+            port=port,
+            sentinels=sentinels,
+            db=db,
+            python=_APPS_PYTHON,
+            job_seconds=job_seconds,
+        )
 
     def _rotated(self, index: int) -> list[Address]:
         """Return the Sentinels in a different order for each client, because the first one matters most."""
         count = len(self.sentinels)
         return [self.sentinels[(index + pos) % count] for pos in range(count)]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterRoute:
+    """The cluster ports of the servers. Each client starts with one of them, and discovers the others."""
+
+    nodes: Sequence[Address]
+
+    def client(self, index: int) -> RedisCluster:
+        return RedisCluster(*self.nodes[index % len(self.nodes)])
 
 
 class Workload(ABC):
@@ -73,6 +94,8 @@ class Workload(ABC):
         self._latest_successes: dict[object, float] = {}
         self._numbers = itertools.count()
         self._stopping = threading.Event()
+        #: Clients do not pause between calls until there are this many calls.
+        self._burst_end = 0
 
     def stop(self) -> None:
         """Start no more calls."""
@@ -88,6 +111,10 @@ class Workload(ABC):
     def has_worked_since(self, since: float) -> bool:
         """True if the application and each of its clients have made progress after this time."""
         return min(max(self.progress(), default=0), *self._latest_successes.values()) > since
+
+    @property
+    def is_in_burst(self) -> bool:
+        return len(self.calls) < self._burst_end
 
     def has_backlog(self) -> bool:
         """True if workers are still running jobs."""
@@ -112,7 +139,7 @@ class Workload(ABC):
         """Call `step` repeatedly with a unique number. It returns "ok" or an error, or raises RedisError."""
 
         def run() -> None:
-            while not self._stopping.wait(random.uniform(0, 2 * interval_s)):
+            while not self._stopping.wait(0 if self.is_in_burst else random.uniform(0, 2 * interval_s)):
                 call = Call(next(self._numbers), time.monotonic())
                 self.calls.append(call)
                 try:
@@ -132,19 +159,21 @@ class Workload(ABC):
 class Orders(Workload):
     """Each call sets a new key to `pending` and then to `paid`, and retries each write until it succeeds."""
 
-    def __init__(self, route: Route) -> None:
+    def __init__(self, route: Route | ClusterRoute, prefix: str = "order") -> None:
         super().__init__()
+        self._prefix = prefix
         for index in range(9):
             self._start_client(functools.partial(self._pay, route.client(index)), 2 * _INTERVAL_SECONDS)
 
-    def _pay(self, client: Redis, number: int) -> str:
-        retry = Retry(ConstantBackoff(0.5), retries=-1, supported_errors=(RedisError,))
+    def _pay(self, client: Redis | RedisCluster, number: int) -> str:
+        retry = Retry(ConstantBackoff(0.5), retries=-1, supported_errors=(RedisError, RedisClusterException))
+        key = f"{self._prefix}:{number}"
         for state in ("pending", "paid"):
-            retry.call_with_retry(functools.partial(client.set, f"order:{number}", state), lambda _: None)
+            retry.call_with_retry(functools.partial(client.set, key, state), lambda _: None)
         return "ok"
 
     def count(self, store: Redis) -> dict[Anomaly, int]:
-        return counts.count_orders(store.mget(f"order:{number}" for number in self.acknowledged()))
+        return counts.count_orders(store.mget(f"{self._prefix}:{number}" for number in self.acknowledged()))
 
 
 class Increments(Workload):
@@ -194,12 +223,15 @@ class Queue(Workload):
     """A job queue with two producers and two workers. A worker that exits is restarted, as by systemd."""
 
     library: str
+    #: The number of jobs that the two workers run at a time.
+    concurrency = 2
 
     def __init__(self, route: Route, directory: Path, db: int, jobs_per_second: float) -> None:
         super().__init__(db)
         self._log = (directory / f"{self.library}.log").open("a")
+        job_seconds = self.concurrency / (2 * jobs_per_second)  # the workers can do twice the usual rate
         #: They share one journal, and differ only in the order of the Sentinels.
-        self._applications = [route.application(index, directory, db) for index in range(2)]
+        self._applications = [route.application(index, directory, db, job_seconds) for index in range(2)]
         self._run_times: list[float] = []
         self._worker_exits = 0
         for application in self._applications:
@@ -207,6 +239,11 @@ class Queue(Workload):
             self._start_client(functools.partial(ask, producer), len(self._applications) / jobs_per_second)
             threading.Thread(target=self._supervise_worker, args=[application], daemon=True).start()
         threading.Thread(target=self._watch_journal, daemon=True).start()
+
+    def begin_backlog(self) -> None:
+        """Start a burst of jobs, which lasts while `is_in_burst`."""
+        waiting_count = len(self._enqueued() - set(self._runs()))
+        self._burst_end = len(self.calls) + _BACKLOG_COUNT - waiting_count
 
     def progress(self) -> list[float]:
         return self._run_times
@@ -266,6 +303,7 @@ class Celery(Queue):
     """Three more clients wait for the result of each task, by default without a timeout."""
 
     library = "celery"
+    concurrency = 4
 
     def __init__(self, route: Route, directory: Path, db: int, jobs_per_second: float) -> None:
         super().__init__(route, directory, db, jobs_per_second)
@@ -314,6 +352,7 @@ class BullMQ(Queue):
 
 class Sidekiq(Queue):
     library = "sidekiq"
+    concurrency = 20
 
     def _stored_jobs(self, store: Redis) -> set[int]:
         lists = store.pipeline().lrange("queue:default", 0, -1).zrange("retry", 0, -1).execute()
@@ -337,5 +376,7 @@ class NodeRedis(Queue):
         return set(map(int, store.lrange("jobs", 0, -1)))
 
 
+#: The name of the `Orders` that use the cluster port, which only raftkv has.
+CLUSTER_ORDERS = "RedisCluster"
 REDIS_PY_WORKLOADS = {"orders": Orders, "counter": Increments, "lock": Locks}
 QUEUES = {"Celery": Celery, "BullMQ": BullMQ, "Sidekiq": Sidekiq, "RQ": RQ, "node-redis": NodeRedis}

@@ -5,6 +5,7 @@
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from urllib.parse import urlparse
 
@@ -13,6 +14,7 @@ from redis import Redis, Sentinel
 
 def double(number: int) -> int:
     """The job of all queues. It records each run in a file, so the count does not depend on the server."""
+    time.sleep(float(os.environ["APP_JOB_SECONDS"]))
     with open(os.environ["APP_JOURNAL"], "a") as journal:
         journal.write(f"{number}\n")
     return 2 * number

@@ -9,6 +9,7 @@ const db = Number(url.pathname.slice(1));
 const addresses = process.env.APP_SENTINELS.split(" ").filter(Boolean).map((address) => address.split(":"));
 const sentinels = addresses.map(([host, port]) => ({ host, port: Number(port) }));
 const forIoredis = sentinels.length ? { sentinels, name: url.hostname, db } : { host: url.hostname, port: Number(url.port), db };
+const jobMs = 1000 * Number(process.env.APP_JOB_SECONDS);
 const report = (error) => console.error(String(error));
 
 async function connect() {
@@ -21,7 +22,8 @@ async function connect() {
   return client;
 }
 
-function record(number) {
+async function record(number) {
+  if (jobMs) await sleep(jobMs);
   fs.appendFileSync(process.env.APP_JOURNAL, `${number}\n`);
 }
 
@@ -40,7 +42,7 @@ async function plain() {
   for (;;) {
     try {
       const number = isIoredis ? (await client.blpop("jobs", 2))?.[1] : (await client.blPop("jobs", 2))?.element;
-      if (number) record(number);
+      if (number) await record(number);
     } catch (error) {
       report(error);
       await sleep(100);

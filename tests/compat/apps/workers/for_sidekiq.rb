@@ -14,6 +14,7 @@ class Double
   include Sidekiq::Worker
 
   def perform(number)
+    sleep ENV.fetch("APP_JOB_SECONDS").to_f
     File.write(ENV.fetch("APP_JOURNAL"), "#{number}\n", mode: "a")
   end
 end
