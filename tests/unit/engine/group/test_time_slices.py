@@ -274,6 +274,7 @@ def test_writes_resume_when_their_follower_returns(leader_id: int) -> None:
     cluster.elect(leader_id)
     cluster.heal()
     client.send(f"RPUSH l {PUSHES_COUNT}")
+    cluster.run_until(lambda: not cluster[2].clients.context.outages.is_holding)
     assert stepped_replies(client) == list(range(1, PUSHES_COUNT + 2))
     assert (count_pushes(cluster), count_parked_sources(cluster)) == (PUSHES_COUNT + 1, 0)
     assert_nothing_is_left(cluster)
