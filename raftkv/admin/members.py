@@ -92,7 +92,7 @@ async def add(
 
 
 async def replace(cluster: ClusterClient, old_id: int, address: Address, peer_port: int) -> MemberRow:
-    """Replace the voter `old_id`, like `add`. It serves its clients until the new node has caught up."""
+    """Replace the voter `old_id`, like `add`. The old member serves until the new node has caught up."""
     old = _running(await cluster.members(), old_id)
     if old is not None and old.is_voting:
         new = await add(cluster, address, peer_port, is_learner=True, lag_max=_REPLACEMENT_LAG_MAX)

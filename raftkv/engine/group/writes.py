@@ -157,8 +157,8 @@ class Writes:
     def end_hold(self) -> None:
         """Resume after an outage. If the client of a forwarded write has left, cancel all forwarded writes.
 
-        They can only be canceled together, because it is unknown which of them the leader has received.
-        Writes from an earlier term are left to `_recover_lost`.
+        They can only be canceled together, because it is unknown which of them the leader has received. The
+        writes queued behind them are rejected. Writes from an earlier term are left to `_recover_lost`.
         """
         has_client_left = any(map(self._callbacks.has_left, self._outbox.clients()))
         if has_client_left and self._outbox.may_forward(self._core.current_term):

@@ -69,7 +69,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
     config = node.config
     connections = HttpConnections(open_max)
-    node.add_restart_listener(connections.retire_all)
+    node.add_long_outage_listener(connections.retire_all)
     host = config.http_bind or config.bind
     with (
         closing(await node.environment.bind_port(host, config.http_port, "http_bind and http_port")) as bound,

@@ -198,7 +198,7 @@ async def test_a_node_that_is_not_removed_serves_again(world: World, is_silent: 
     assert node.server.unready_reason() == "being removed"
     if not is_silent:
         tool.close()
-    await world.event("release", seconds=65 if is_silent else 2)
+    await world.event("not_removed", seconds=65 if is_silent else 2)
     assert await node.call("BRPOP", "list", 0) == [b"list", b"job"]
 
 

@@ -23,7 +23,8 @@ ordinary failover, or one election timeout if the node lost its leadership.
   can have succeeded elsewhere. A frozen single node therefore disconnects nobody.
 
 A running node that cannot serve requests for `leader_wait_ms`, for any reason, is *unavailable*. It sends
-its clients to other nodes, as a Redis server does while it loads its data. Its recovery is always a restart.
+its clients to other nodes, as a Redis server does while it loads its data. Its recovery is a restart,
+even if it is the leader.
 
 Writes that were forwarded before the node noticed the outage may still be in its kernel, so it resets their
 connection. After the hold, it resends them, or cancels them all if one of their clients has left.
@@ -61,7 +62,12 @@ class _Silence:
     """A period without contact that may turn out to be an outage.
 
     A message does not end it, because the message may have waited in a socket buffer during a freeze. Only a
-    new round trip to the leader does, or to a quorum if this node is the leader.
+    new round trip to the leader does, or to a quorum if this node is the leader:
+
+        last contact      noticed       first message    round trip
+        |-----------------|-------------|----------------|--------------|
+        begin_ns          is_outage     end_ns           is_over        end_ns + length_ns
+                          |<------------- writes are held ------------->|
     """
 
     #: The last contact before the period, and the end of its latest gap between contacts.
@@ -76,7 +82,7 @@ class _Silence:
     is_deposed: bool = False
     is_outage: bool = False
     #: Returns True once the round trip is complete. None until it is requested.
-    is_confirmed: Callable[[], bool] | None = None
+    round_trip_check: Callable[[], bool] | None = None
 
     @property
     def length_ns(self) -> int:
@@ -86,7 +92,7 @@ class _Silence:
 
     @property
     def is_over(self) -> bool:
-        return self.is_confirmed is not None and self.is_confirmed()
+        return self.round_trip_check is not None and self.round_trip_check()
 
 
 class Outages:
@@ -98,7 +104,7 @@ class Outages:
         self.thaw = Thaw(group.clock)
         self._pauses = _PauseDetector(group)
         self._unavailable_listeners: list[Callable[[], None]] = []
-        self._restart_listeners: list[Callable[[], None]] = []
+        self._long_outage_listeners: list[Callable[[], None]] = []
         #: The number of outages that have ended.
         self.count = 0
         self.is_unavailable = False
@@ -121,9 +127,9 @@ class Outages:
         """Call `listener` when this node becomes unavailable."""
         self._unavailable_listeners.append(listener)
 
-    def add_restart_listener(self, listener: Callable[[], None]) -> None:
+    def add_long_outage_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` after a long outage. It must keep its connections from running more requests."""
-        self._restart_listeners.append(listener)
+        self._long_outage_listeners.append(listener)
 
     @property
     def needs_ticks(self) -> bool:
@@ -147,7 +153,7 @@ class Outages:
         self._contact_ns = self._contact_ns or self._group.clock.now_ns()
         silence = self._silence = self._silence or _Silence(self._contact_ns, self._contact_ns)
         silence.is_deposed = True
-        silence.is_confirmed = None
+        silence.round_trip_check = None
         self.is_holding = True
         self.thaw.on_deposed()
 
@@ -163,7 +169,8 @@ class Outages:
         self._update_availability()
         if self._silence is not None and not self.is_unavailable:
             self._judge(self._silence)
-        self._update_hold(now_ns)
+        if self._silence is not None or self.is_holding or self.is_unavailable or now_ns < self._hold_end_ns:
+            self._update_hold(now_ns)
 
     def _measure_silence(self, now_ns: int, work_ns: int) -> None:
         """Begin or extend `_silence` after an election timeout without contact.
@@ -182,27 +189,29 @@ class Outages:
         if max(end_ns - previous_ns, paused_ns) >= timeout_ns:
             # The gaps between the rounds of an election do not add up to an outage.
             is_electing = not (self.is_holding or self._group.is_current)
-            if silence is None or (is_electing and previous_ns >= silence.end_ns and not silence.is_outage):
+            is_new_gap = silence is not None and previous_ns >= silence.end_ns and not silence.is_outage
+            if silence is None or (is_electing and is_new_gap):
                 silence = self._silence = _Silence(previous_ns, end_ns, self._group.core.current_term)
             silence.end_ns = end_ns
             silence.work_ns += work_ns if work_ns >= timeout_ns else 0
-            silence.is_confirmed = None
+            silence.round_trip_check = None
         if silence is not None:
             silence.paused_ns += paused_ns
-            if silence.is_confirmed is None and not is_silent:
-                silence.is_confirmed = self._group.confirm_contact()
+            if silence.round_trip_check is None and not is_silent:
+                silence.round_trip_check = self._group.confirm_contact()
 
     def _update_availability(self) -> None:
         group = self._group
         silence = self._silence
         wait_ns = self._settings.config.leader_wait_ms * 1_000_000
-        is_cut_off = self.is_holding and silence is not None and not silence.is_over
-        if group.leader_id != NOBODY and group.is_current and not (group.applier.is_stalled or is_cut_off):
+        awaits_round_trip = self.is_holding and silence is not None and not silence.is_over
+        is_blocked = awaits_round_trip or group.applier.is_stalled
+        if group.leader_id != NOBODY and group.is_current and not is_blocked:
             unserved_ns = group.deadline_clock.now_ns - self._served_ns
             self._served_ns += unserved_ns
             if self.is_unavailable:
                 self.is_unavailable = False
-                self._restart(max(unserved_ns, silence.length_ns if silence else 0))
+                self._end_long_outage(max(unserved_ns, silence.length_ns if silence else 0))
         elif not self.is_unavailable and group.deadline_clock.now_ns - self._served_ns > wait_ns:
             self.is_unavailable = True
             for listener in self._unavailable_listeners:
@@ -228,7 +237,7 @@ class Outages:
         if group.is_leader:
             self._record(length_ns, "continuing as the leader")
         elif length_ns > wait_ns:
-            self._restart(length_ns)
+            self._end_long_outage(length_ns)
         else:
             if silence.begin_ns > self._hold_end_ns:
                 self._hold_limit_ns = silence.end_ns + wait_ns
@@ -255,11 +264,11 @@ class Outages:
         elif was_holding and not self.is_holding:
             group.writes.end_hold()
 
-    def _restart(self, length_ns: int) -> None:
+    def _end_long_outage(self, length_ns: int) -> None:
         self._record(length_ns, "closing all client connections")
         self._silence = None
         self._hold_end_ns = 0
-        for listener in self._restart_listeners:
+        for listener in self._long_outage_listeners:
             listener()
 
     def _record(self, length_ns: int, action: str) -> None:

@@ -57,7 +57,7 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
     `push_buffers` is keyed by client id. In RESP2, only a subscribed REDIRECT target can be notified.
     """
     own = push_buffers[tracker.client_id]
-    if own.session.connection.is_lost and keys is not None:  # its login may be revoked
+    if own.session.connection.is_lost and keys is not None:  # its login may be revoked, so hide key names
         return
     if own.session.node.lacks_users:  # key names are data
         keys = None

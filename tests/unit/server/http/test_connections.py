@@ -33,7 +33,7 @@ async def serving() -> AsyncIterator[int]:
         environment=Environment(),
         config=ServerConfig(http_port=free_ports(1)[0]),
         server=None,
-        add_restart_listener=[].append,
+        add_long_outage_listener=[].append,
     )
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port

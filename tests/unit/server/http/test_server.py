@@ -63,7 +63,7 @@ def test_a_request_that_was_still_arriving_does_not_run_after_a_long_outage(tmp_
                 b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
             )
             await reader.readuntil(b"100 Continue\r\n\r\n")
-            node.server.clients.context.outages._restart(8_000_000_000)
+            node.server.clients.context.outages._end_long_outage(8_000_000_000)
             writer.write(body)
             assert await reader.readline() == b"HTTP/1.1 503 Service Unavailable\r\n"
             writer.close()
