@@ -81,6 +81,8 @@ class Writes:
         #: The clients whose writes the next iteration drops; see `drop_writes`.
         self._disconnected_ids: set[int] = set()
         self._is_held: Callable[[], bool] = lambda: False
+        #: True from `begin_hold` until `end_hold`.
+        self._holds_own = False
         #: The term of the latest applied entry.
         self._applied_term = 0
         #: Determines which writes are rejected for lack of disk space; see `limit_to_space`.
@@ -150,6 +152,10 @@ class Writes:
         """Propose, forward and resend nothing while `is_held()`. Wake the group when the hold ends."""
         self._is_held = is_held
 
+    def begin_hold(self) -> None:
+        """Hold the writes of this node's own clients until `end_hold`, because of an outage."""
+        self._holds_own = True
+
     def extend_deadlines(self) -> None:
         """Give all pending writes another `request_timeout_ms`, as the completion of a write does."""
         self._answered_ns = self._deadline_clock.now_ns
@@ -160,6 +166,7 @@ class Writes:
         They can only be canceled together, because it is unknown which of them the leader has received. The
         writes queued behind them are rejected. Writes from an earlier term are left to `_recover_lost`.
         """
+        self._holds_own = False
         has_client_left = any(map(self._callbacks.has_left, self._outbox.clients()))
         if has_client_left and self._outbox.may_forward(self._core.current_term):
             self._give_up()
@@ -194,8 +201,10 @@ class Writes:
             return
         if core.role is not LEADER:
             queue.drop_forwarded()  # their origin sends them again, to the new leader
-            if core.leader_id != NOBODY and self._reads.keeps_up:
+            if core.leader_id != NOBODY and self._reads.keeps_up and not self._holds_own:
                 self._forwarder.forward_queued(core.leader_id)
+        elif self._holds_own:
+            queue.hide_own_during(self._proposer.propose_queued)
         else:
             self._proposer.propose_queued()
 
@@ -302,7 +311,7 @@ class Writes:
         if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
             self._reads.mark_behind()
             self._give_up()
-        if not self._is_held():
+        if not (self._holds_own or self._is_held()):
             self._forwarder.on_tick()
 
     def _give_up(self) -> None:

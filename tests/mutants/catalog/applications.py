@@ -30,8 +30,13 @@ MUTANTS = (
     ),
     Mutant(
         "short_outage_holds_nothing",
-        edited(Outages._check_hold, " or self.is_holding", ""),
+        returning(Writes, "begin_hold", None),
         killed_by=f"{_ABANDONED}::test_a_deposed_leader_waits_for_the_closes_of_its_clients",
+    ),
+    Mutant(
+        "election_ends_a_hold",
+        edited(Writes.advance, "elif self._holds_own:", "elif False:"),
+        killed_by=f"{_ABANDONED}::test_a_node_that_is_elected_during_its_hold_runs_only_forwarded_writes",
     ),
     Mutant(
         "hold_ignores_the_length_of_the_outage",
@@ -90,7 +95,7 @@ MUTANTS = (
     ),
     Mutant(
         "thawing_node_resumes_forwarded_writes",
-        edited(Writes.on_tick, "not self._is_held()", "True"),
+        edited(Writes.on_tick, "not (self._holds_own or self._is_held())", "True"),
         killed_by=f"{_ABANDONED}::test_forwarded_writes_that_the_leader_has_suspended_do_not_resume",
     ),
     Mutant(

@@ -20,7 +20,8 @@ ordinary failover, or one election timeout if the node lost its leadership.
   continue, and held writes do not time out. Repeated outages extend one hold to `leader_wait_ms` at most.
 * **A longer outage is a restart.** When the node recovers, it closes every connection on every port.
 * **A node that is the leader when its outage ends does neither.** It has every committed entry, so no retry
-  can have succeeded elsewhere. A frozen single node therefore disconnects nobody.
+  can have succeeded elsewhere. A frozen single node therefore disconnects nobody. A node that is elected
+  later finishes its hold, but runs the writes that other nodes forward.
 
 A running node that cannot serve requests for `leader_wait_ms`, for any reason, is *unavailable*. It sends
 its clients to other nodes, as a Redis server does while it loads its data. Its recovery is a restart,
@@ -121,7 +122,7 @@ class Outages:
         #: Connections from before this time may have lost packets in the latest outage.
         self._affected_until_ns = 0
         group.add_deposed_listener(self._on_deposed)
-        group.writes.hold_while(self._check_hold)
+        group.writes.hold_while(self.thaw.check)
 
     def add_unavailable_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` when this node becomes unavailable."""
@@ -145,16 +146,13 @@ class Outages:
             return self.is_holding or not self._group.is_current
         return self.is_holding and connected_ns < self._affected_until_ns
 
-    def _check_hold(self) -> bool:
-        return self.thaw.check() or self.is_holding
-
     def _on_deposed(self) -> None:
         """Hold writes until it is known whether an outage has cost this node its leadership."""
         self._contact_ns = self._contact_ns or self._group.clock.now_ns()
         silence = self._silence = self._silence or _Silence(self._contact_ns, self._contact_ns)
         silence.is_deposed = True
         silence.round_trip_check = None
-        self.is_holding = True
+        self._set_holding(True)
         self.thaw.on_deposed()
 
     def on_tick(self, input_count: int) -> None:
@@ -250,19 +248,22 @@ class Outages:
             self._record(length_ns, f"holding writes for {hold_s:.1f} s to detect clients that have left")
 
     def _update_hold(self, now_ns: int) -> None:
-        group = self._group
         silence = self._silence
-        was_holding = self.is_holding
-        is_cut_off = self.is_unavailable or (
-            silence is not None and (silence.is_outage or silence.is_deposed)
-        )
-        self.is_holding = (is_cut_off or now_ns < self._hold_end_ns) and not group.is_leader
+        may_be_outage = silence is not None and (silence.is_outage or silence.is_deposed)
+        is_cut_off = (self.is_unavailable or may_be_outage) and not self._group.is_leader
+        self._set_holding(is_cut_off or now_ns < self._hold_end_ns)
         if self.is_holding and not is_cut_off:
-            group.writes.extend_deadlines()
-        if self.is_holding and not was_holding:
-            group.recall_forwarded()
-        elif was_holding and not self.is_holding:
-            group.writes.end_hold()
+            self._group.writes.extend_deadlines()
+
+    def _set_holding(self, is_holding: bool) -> None:
+        if is_holding is self.is_holding:
+            return
+        self.is_holding = is_holding
+        if is_holding:
+            self._group.writes.begin_hold()
+            self._group.recall_forwarded()
+        else:
+            self._group.writes.end_hold()
 
     def _end_long_outage(self, length_ns: int) -> None:
         self._record(length_ns, "closing all client connections")

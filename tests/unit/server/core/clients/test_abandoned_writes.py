@@ -96,6 +96,23 @@ def test_a_hold_lasts_as_long_as_the_outage_and_delays_only_writes(caplog: pytes
     assert [scraped(node)[("raftkv_outages_total",)] for node in cluster.nodes.values()] == [0, 1, 0]
 
 
+def test_a_node_that_is_elected_during_its_hold_runs_only_forwarded_writes() -> None:
+    cluster = three_nodes()
+    leaving, staying = (cluster[2].connect_standalone() for _ in range(2))
+    partition(cluster[2], 2000)
+    cluster.run(300)
+    cluster.elect(2)
+    leaving.ask("SET k old")
+    staying.ask("INCR n")
+    other = cluster[3].connect_standalone()
+    other.send("INCR n")
+    cluster.run(20)
+    assert other.replies() == [1]
+    leaving.end()
+    finish_hold(cluster[2])
+    assert (cluster[2].ask("GET k"), staying.replies()) == ([None], [2])
+
+
 def test_a_new_client_can_send_and_close_during_a_hold() -> None:
     cluster = three_nodes()
     depose(cluster)
