@@ -111,11 +111,16 @@ async def _release_clients(cluster: ClusterClient, row: MemberRow) -> None:
     The member serves again when `cluster` closes its connections, unless it was removed by then.
     """
     node = Address(row.host, row.port, cluster.tls)
-    try:
-        await cluster.on_node(node, "RAFT", "RELEASE", row.name, seconds_max=_RELEASE_SECONDS)
-    except AdminError as failure:
-        cluster.reporter.message(f"warning: the clients of node {row.id} will be cut off abruptly: {failure}")
-    cluster.restart_timeout()
+    while True:
+        try:
+            await cluster.on_node(node, "RAFT", "RELEASE", row.name, seconds_max=_RELEASE_SECONDS)
+        except AdminError as failure:
+            if isinstance(failure, Refused) and failure.code == "TRYAGAIN":
+                await cluster.wait(failure.reason)
+                continue
+            cluster.reporter.message(f"warning: node {row.id} did not release its clients: {failure}")
+        cluster.restart_timeout()
+        return
 
 
 async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
@@ -151,9 +156,7 @@ async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
 
 async def remove(cluster: ClusterClient, node_id: int) -> bool:
     """Remove a member. Return False if it was already removed. Raises AdminError on rejection or timeout."""
-    rows = await cluster.members()
-    has_successor = any(row.is_voting and row.id != node_id for row in rows)
-    if has_successor and (leaving := _running(rows, node_id)):
+    if leaving := _running(await cluster.members(), node_id):
         await _release_clients(cluster, leaving)
         await cluster.members()  # the leader may have changed
     was_asked = False

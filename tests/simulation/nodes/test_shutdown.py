@@ -188,7 +188,7 @@ async def test_a_removal_loses_no_job(world: World, command: str, position: int)
 @pytest.mark.parametrize("is_silent", [False, pytest.param(True, marks=pytest.mark.slow)])
 @scenario
 async def test_a_node_that_is_not_removed_serves_again(world: World, is_silent: bool) -> None:
-    (node,) = await world.bootstrap("a")
+    node, _ = await world.bootstrap("ab")
     await node.call("RPUSH", "list", "job")
     assert str(await node.call("RAFT", "RELEASE", "other")).startswith("ERR")
     tool = await node.connect()
@@ -210,3 +210,20 @@ async def test_a_node_that_does_not_respond_can_be_removed(world: World, fault: 
     getattr(victim, fault)()
     await world.cli("member", "remove", victim.address, node=leader)
     await world.until_healthy([leader, other])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("obstacle", ["down", "drained"])
+@scenario
+async def test_a_node_that_cannot_be_removed_keeps_its_clients(world: World, obstacle: str) -> None:
+    leader, target, other = await world.bootstrap()
+    wire = await target.connect()
+    if obstacle == "down":
+        await other.stop()
+        await asyncio.sleep(1)
+    else:
+        await world.cli("drain", node=other)
+    result = await world.cli("member", "remove", target.address, "--timeout=3", node=leader, code=1)
+    assert "no quorum" in result.stderr
+    wire.send([("INCR", "n")])
+    assert await wire.receive(world.now + 1) == 1

@@ -212,7 +212,7 @@ def test_a_removal_is_idempotent(replies: list[Reply], was_member: bool) -> None
 def test_a_rejected_command_fails_with_the_nodes_reason() -> None:
     """The error prefix is stripped, because only client libraries need it."""
     member = FakeMember(free_port_run(1))
-    member.replies = [Error("ERR node 1 is the last voter")]
+    member.replies = [Error("ERR cannot release"), Error("ERR node 1 is the last voter")]
 
     async def work() -> None:
         async with connected(member) as cluster:
