@@ -84,10 +84,10 @@ def test_a_hold_lasts_as_long_as_the_outage_and_delays_only_writes(caplog: pytes
     subscriber.ask("SUBSCRIBE news")
     writer.send("INCR n")
     partition(cluster[2], 4000)
-    cluster.run(300)
+    cluster.run(2000)
     cluster[1].ask("PUBLISH news hello")
     assert (reader.ask("GET n"), subscriber.replies()) == ([None], [[b"message", b"news", b"hello"]])
-    cluster.run(3900)
+    cluster.run(2200)
     assert writer.replies() == []
     cluster.run(800)
     assert writer.replies() == [1]
@@ -101,7 +101,9 @@ def test_a_node_that_is_elected_during_its_hold_runs_only_forwarded_writes() -> 
     leaving, staying = (cluster[2].connect_standalone() for _ in range(2))
     partition(cluster[2], 2000)
     cluster.run(300)
-    cluster.elect(2)
+    cluster[1].group.transfer_to(2)
+    cluster.run(200)
+    assert cluster.leader is cluster[2]
     leaving.ask("SET k old")
     staying.ask("INCR n")
     other = cluster[3].connect_standalone()
@@ -186,6 +188,7 @@ def test_a_worker_that_leaves_during_a_quick_election_pops_nothing() -> None:
     cluster = three_nodes()
     worker = cluster[3].connect_standalone()
     cluster.isolate(3)
+    cluster.run_until(lambda: not cluster[3].group.leader_id)
     worker.ask("BRPOP q 0")
     worker.end()
     cluster.elect(2).ask("LPUSH q job")
@@ -238,14 +241,12 @@ def test_a_command_that_was_still_reading_does_not_write_afterward() -> None:
     assert cluster.leader.ask("GET k") == [None]
 
 
-def test_a_subscriber_that_was_refused_is_disconnected_when_the_node_recovers() -> None:
+def test_a_subscriber_that_is_refused_is_disconnected() -> None:
     """Client libraries resubscribe after a disconnect, but not after an error."""
     cluster = three_nodes(leader_wait_ms=500)
     partition(cluster[2], 2000)
-    client = cluster[2].connect()
-    assert error_prefix(*client.ask("SUBSCRIBE news")) == "CLUSTERDOWN"
-    cluster.run(500)
-    assert client.is_closed
+    for client, code in (cluster[2].connect(), "CLUSTERDOWN"), (cluster[2].connect_standalone(), "LOADING"):
+        assert (error_prefix(*client.ask("SUBSCRIBE news")), client.is_closed) == (code, True)
 
 
 # -- events that are no outage, or need no action -----------------------------------------------

@@ -93,7 +93,7 @@ def test_an_unavailable_node_closes_and_rejects_subscribers_on_both_ports() -> N
         client.ask("SUBSCRIBE c")
     node.cluster.isolate(2)
     node.cluster.run_until(lambda: all(client.is_closed for client in clients))
-    refusals = node.ask("SUBSCRIBE c") + node.connect_standalone().ask("SUBSCRIBE c", "PUBLISH c m")
+    refusals = node.ask("SUBSCRIBE c") + node.connect_standalone().ask("PUBLISH c m", "SUBSCRIBE c")
     assert list(map(error_prefix, refusals)) == ["CLUSTERDOWN", "LOADING", "LOADING"]
 
 
