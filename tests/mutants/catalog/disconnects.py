@@ -13,7 +13,7 @@ _SHUTDOWN = "simulation/nodes/test_shutdown.py"
 MUTANTS = (
     Mutant(
         "reset_drops_received_commands",
-        edited(Connection.connection_lost, "isinstance(exc, OSError)", "False"),
+        edited(Connection.connection_lost, "is_reset = isinstance(exc, OSError)", "is_reset = False"),
         killed_by=f"{_DISCONNECTS}::test_received_commands_run_up_to_one_that_blocks",
     ),
     Mutant(
@@ -62,7 +62,7 @@ MUTANTS = (
     ),
     Mutant(
         "shutdown_cuts_off_slow_readers_early",
-        edited(Clients.drain, " + _CLOSE_TIMEOUT_NS", " + _GRACE_NS"),
+        edited(Clients._drain, " + _CLOSE_TIMEOUT_NS", " + _GRACE_NS"),
         killed_by=f"{_SHUTDOWN}::test_a_client_has_five_seconds_to_read_its_last_replies",
     ),
 )
