@@ -83,7 +83,7 @@ class ReferenceParser:
         if header is None:
             return None
         if header[:1] != b"$":
-            got = (header[:1] or b" ").replace(b"\n", b" ").decode("utf-8", "surrogateescape")
+            got = (header[:1] or b" ").replace(b"\n", b" ").strip(b"\0").decode("utf-8", "surrogateescape")
             raise MalformedRequest(f"expected '$', got '{got}'")
         length = self.number(header[1:])
         if length is None or not 0 <= length <= LIMITS.bulk_bytes_max:
@@ -274,6 +274,45 @@ def test_a_declared_length_allocates_nothing(header: bytes) -> None:
     finally:
         tracemalloc.stop()
     assert parser.buffered_bytes <= len(header)
+
+
+#: The bytes before each position at which hiredis reads a type. It does not check the CRLF after an argument.
+TYPE_POSITIONS = {
+    "first request": b"",
+    "later request": request(b"PING"),
+    "request without CRLF": b"*1\r\n$1\r\naXY",
+    "first argument": b"*1\r\n",
+    "later argument": b"*2\r\n$1\r\na\r\n",
+    "argument without CRLF": b"*2\r\n$1\r\naXY",
+    "after many arguments": b"*70\r\n$1024\r\n" + b"a" * 1024 + b"\r\n",
+    "nested": b"*1\r\n*1\r\n",
+    "map key": b"*1\r\n%1\r\n",
+    "map value": b"*1\r\n%1\r\n:1\r\n",
+}
+
+
+@pytest.mark.parametrize("position", TYPE_POSITIONS)
+def test_no_type_allocates_memory_for_its_declared_count(position: str) -> None:
+    """All bytes are tried, because a later hiredis may know more types."""
+    tracemalloc.start()
+    try:
+        for kind in range(256):
+            parse([TYPE_POSITIONS[position] + b"%c1000000\r\n" % kind + request(b"PING")])
+            assert tracemalloc.get_traced_memory()[1] < 1 << 20, f"allocated for {chr(kind)!r}"
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("position", TYPE_POSITIONS)
+def test_every_type_matches_the_reference_parser(position: str) -> None:
+    skipped = b"\"'\v\f"  # see `test_inline`
+    if position == "argument without CRLF":
+        skipped += b"+=("  # these strings pass as arguments, which is harmless and expensive to detect
+    for kind in bytes(range(256)).translate(None, skipped):
+        for body in (b"", b"0", b"-1", b"t", b"5\r\ntxt:a", b"1\r\n$1\r\na", b"1\r\n$1\r\na\r\n$1\r\nb"):
+            data = TYPE_POSITIONS[position] + b"%c%b\r\n" % (kind, body) + request(b"PING")
+            assert parse([data], UNBOUNDED_LINES) == ReferenceParser(data).run(), data
 
 
 def test_buffered_bytes_count_incomplete_requests() -> None:
