@@ -29,11 +29,13 @@ For fairness, batches run in time slices. A client yields between slices if the 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import cycle, islice
 from typing import Any, Final
 
+from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.server.core.checks import unserved_slot
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.access import check_permissions, must_wait_for_users
@@ -76,6 +78,8 @@ from raftkv.server.core.resp.replies import CommandError, Encoded, Error, Reply
 from raftkv.server.core.session.auth import log_out
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.subscriptions import INVALIDATIONS
+
+log = logging.getLogger(__name__)
 
 #: Maximum number of requests in a slice, which is the part of a pipeline that runs before replies are sent.
 #: This bounds the memory for the replies.
@@ -234,7 +238,10 @@ class Client:
         """Update the allowed commands and the parser's limits after a login, a logout or an ACL change."""
         self._lookup.update()
         if self._lookup.take_lock_change():
-            self.request_queue.change_parser(is_locked=self._lookup.is_locked)
+            try:
+                self.request_queue.change_parser(is_locked=self._lookup.is_locked)
+            except Exception as error:  # noqa: BLE001 - it must only affect this client
+                self._close_after(error)
 
     def set_writer(self, write: Callable[[bytes | None], None]) -> None:
         """Replace the function that sends the replies."""
@@ -345,24 +352,38 @@ class Client:
         queue = self.request_queue
         backlog = queue.backlog
         self._is_running = True
-        while self.blocked_reason is None and not self.session.is_closing:
-            if not (backlog or queue.unparsed):
-                if self._timer.since_ns is not None:
-                    self._timer.reset()
-                if queue.parser.error is not None:
-                    self.replies.answers.append(Error(str(queue.parser.error)))  # redis setProtocolError
-                    self.session.close()
-                    self._send()
-                break
-            if self._context.is_overdue():
-                queue.recount()
-                self._defer()
-            elif backlog:
-                self._process([backlog.popleft() for _ in range(min(len(backlog), _SLICE_COUNT))], 0)
-            else:
-                self.is_confirmed = False
-                queue.parse_next()
+        try:
+            while self.blocked_reason is None and not self.session.is_closing:
+                if not (backlog or queue.unparsed):
+                    if self._timer.since_ns is not None:
+                        self._timer.reset()
+                    if queue.parser.error is not None:
+                        self.replies.answers.append(Error(str(queue.parser.error)))  # redis setProtocolError
+                        self.session.close()
+                        self._send()
+                    break
+                if self._context.is_overdue():
+                    queue.recount()
+                    self._defer()
+                elif backlog:
+                    self._process([backlog.popleft() for _ in range(min(len(backlog), _SLICE_COUNT))], 0)
+                else:
+                    self.is_confirmed = False
+                    queue.parse_next()
+        except Exception as error:  # noqa: BLE001 - it must only affect this client
+            self._close_after(error)
         self._is_running = False
+
+    def _close_after(self, error: Exception) -> None:
+        """Close the connection, because parsing or starting a request raised `error`. Re-raise a disk error.
+
+        The event loop does this for `receive`. But input that had to wait is processed in a callback of the
+        Raft group or in a tick, where an exception would stop the node.
+        """
+        if isinstance(error, RowStoreFailure):
+            raise error
+        log.error("closing client %s: internal error", self._connection.address, exc_info=error)
+        self.session.node.kill_client(self.client_id)
 
     def _process(self, requests: list[list[bytes]], size_bytes: int) -> None:
         """Start `requests` in order for one time slice, and put the rest back into the backlog.

@@ -5,12 +5,16 @@ from __future__ import annotations
 import gc
 import weakref
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from raftkv.engine.group import proposer
 from raftkv.engine.group.batch import ForwardedBatch, Origin
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.server.core.clients.lookup import Lookup
 from raftkv.server.core.executor.waiting_read import WaitingRead
+from raftkv.server.core.resp.parser import RequestParser
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
 from tests.unit.server.core.clients.conversations import MOVED_TO_1, talk
@@ -587,3 +591,56 @@ def test_reads_between_local_commands_do_not_wait_for_an_iteration_each() -> Non
     client.send(*["GET a", "PING", "DBSIZE"] * 100)
     cluster.iterate()
     assert client.replies() == [None, b"PONG", 0] * 100
+
+
+def fail_on_poison(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, error: Exception) -> None:
+    """Make a method raise `error` if its argument contains b"poison"."""
+    original = getattr(owner, name)
+
+    def failing(self: object, argument: Any) -> Any:
+        if b"poison" in argument:
+            raise error
+        return original(self, argument)
+
+    monkeypatch.setattr(owner, name, failing)
+
+
+@pytest.mark.parametrize("earlier", ["GET a", "BLPOP jobs 0.01"])
+@pytest.mark.parametrize(("owner", "name"), [(RequestParser, "read"), (Lookup, "_resolve_allowed")])
+def test_an_exception_in_postponed_input_closes_only_its_connection(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, earlier: str, owner: type, name: str
+) -> None:
+    fail_on_poison(monkeypatch, owner, name, MemoryError())
+    node = single_node()
+    node.ask("ACL SETUSER default -keys")
+    client = node.connect()
+    other = node.connect()
+    client.send(earlier)
+    client.send("ECHO poison", "SET a 1")
+    other.send("GET a")
+    node.cluster.run(50)
+    assert client.is_closed
+    assert other.ask("GET a") == [None, None]
+    assert "MemoryError" in caplog.text
+
+
+def test_an_exception_in_the_input_behind_a_login_closes_only_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A follower parses a large request after it has confirmed the login with the leader."""
+    fail_on_poison(monkeypatch, RequestParser, "feed", MemoryError())
+    cluster = three_nodes()
+    cluster[1].ask("ACL SETUSER default >secret")
+    cluster.run(200)
+    client = cluster[2].connect()
+    client.ask("AUTH secret", [b"MGET", *[b"poison"] * 10])
+    assert client.is_closed
+    assert cluster[2].ask("AUTH secret", "PING") == [b"OK", b"PONG"]
+
+
+def test_a_disk_error_is_not_blamed_on_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_on_poison(monkeypatch, RequestParser, "read", RowStoreFailure("reading"))
+    client = single_node().connect()
+    client.send("GET a")
+    with pytest.raises(RowStoreFailure):
+        client.ask("ECHO poison")
