@@ -89,7 +89,7 @@ MUTANTS = (
     ),
     _mutant(
         "login_outlasts_the_first_copy",
-        edited(Clients.adopt_users, " or connection.client.predates_users", ""),
+        edited(Clients.adopt_users, " or client.predates_users", ""),
         "test_authentication_before_the_first_copy_does_not_count_afterwards",
     ),
     _mutant(

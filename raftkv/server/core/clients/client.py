@@ -284,6 +284,18 @@ class Client:
         return is_change and self._task.is_writing
 
     @property
+    def runs_forbidden_command(self) -> bool:
+        """True if a node-local command, such as SYNC, is in progress and the user may no longer run it.
+
+        Its handler can read data or change the cluster after any wait, without another check. The connection
+        must be closed, because -NOPERM would claim that the command had no effect.
+        """
+        if len(self._task.requests) != 1 or self.session.sentinel is not None:
+            return False
+        spec, args = self._task.requests[0]
+        return spec.route is LOCAL and not spec.is_compound and not self.session.user.allows(spec, args)
+
+    @property
     def owes_replies(self) -> bool:
         """True if a request has started, and has no reply yet."""
         return bool(self.replies.pending or self._task.requests or self._task.is_writing)
@@ -718,8 +730,7 @@ class Client:
         if isinstance(outcome, Suspended):
             return 1, self._task.start(self._finish_handler(spec, args, outcome), [(spec, args)])
         if isinstance(outcome, Sliced):
-            self._context.callbacks.run_sliced(outcome, self, replies.reserve(1))
-            return 1, FOR_REPLIES
+            return 1, self._task.start(self._task.run_sliced(outcome), [(spec, args)])
         if changes_subscriptions and isinstance(outcome, Encoded):
             self._confirm(push_buffer, args, outcome.data)
         elif isinstance(outcome, Error) and unserved_slot(outcome) is not None:

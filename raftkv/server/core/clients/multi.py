@@ -353,8 +353,7 @@ class Multi:
             if "sets_tracking" in spec.traits and data_replies and session.tracker:
                 context.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, Sliced):
-                context.callbacks.run_sliced(outcome, task, 0)
-                replies[position] = self._encode_part(await FOR_TASK)
+                replies[position] = self._encode_part(await task.run_sliced(outcome))
             elif isinstance(outcome, Suspended):
                 replies[position] = self._encode_part(await task.finish(outcome, may_block=False))
             else:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
 from raftkv.server.core.acl import permissions
 from raftkv.server.core.clients import access
 from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.executor import long_reads
 from raftkv.server.core.session import tracking
+from raftkv.server.rdb.exports import Exports
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.wire import error_prefix
 
@@ -574,3 +578,79 @@ def test_the_acl_log_shows_the_denied_command_as_the_last_command() -> None:
     node.ask("ACL SETUSER u on nopass")
     node.ask("AUTH u any", "GET a")
     assert " cmd=get " in str(node.ask("ACL LOG"))
+
+
+@pytest.mark.parametrize("is_revoked", [True, False])
+def test_a_read_that_waits_for_memory_is_checked_again(is_revoked: bool) -> None:
+    node = single_node(memory=256 << 20)
+    admin = node.connect_standalone()
+    admin.ask(APP, "SETRANGE a 5000000 x")
+    readers = []
+    while not node.clients.context.budget.waiting_count:
+        reader = node.connect()
+        reader.socket.is_stuck = True
+        ask(reader, "GET a")
+        readers.append(reader)
+    client = app_at(node)
+    assert ask(client, "GET a") == []
+    ask(admin, f"ACL SETUSER app {'resetkeys' if is_revoked else '-set'}", "SET a later")
+    for reader in readers:
+        reader.socket.read_all()
+    node.cluster.run(100)
+    assert client.replies() == ([] if is_revoked else [b"later"])
+    assert client.is_closed == is_revoked
+
+
+@pytest.mark.parametrize("is_revoked", [True, False])
+@pytest.mark.parametrize("requests", ["KEYS *", "RAFT DIGEST", "MULTI, PING, RAFT DIGEST, EXEC"])
+def test_a_queued_slow_read_is_checked_again(
+    monkeypatch: pytest.MonkeyPatch, requests: str, is_revoked: bool
+) -> None:
+    node = single_node()
+    node.ask(APP, *[f"SET a{number} 1" for number in range(300)])
+    client = app_at(node)
+    with monkeypatch.context() as patch:
+        patch.setattr(long_reads, "_BEGUN_MAX", 0)
+        ask(client, *requests.split(", "))
+        node.ask(f"ACL SETUSER app {'-@all' if is_revoked else '-set'}")
+    node.ask("SET later 1")
+    assert len(ask(client)) == (0 if is_revoked else 1)
+    assert client.is_closed == is_revoked
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_an_export_ends_with_its_permission(monkeypatch: pytest.MonkeyPatch, is_queued: bool) -> None:
+    """Even a running export may not have made its checkpoint yet."""
+    node = single_node()
+    node.ask(APP)
+    client = app_at(node)
+    client.socket.is_stuck = True
+    monkeypatch.setattr(Exports, "is_low_on_space", False)
+    monkeypatch.setattr(node.server.parts[Exports], "is_busy", is_queued)
+    with Path("/dev/zero").open("rb") as endless:
+        monkeypatch.setattr(Exports, "running", lambda *_: nullcontext(endless.fileno()))
+        client.send("REPLCONF rdb-only 1", "SYNC")
+        node.cluster.run(20)
+        for rule, is_closed in [("-set", False), ("-sync", True)]:
+            ask(node.connect(), f"ACL SETUSER app {rule}")
+            assert client.is_closed == is_closed
+
+
+def test_a_waiting_cluster_change_ends_with_its_permission() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[1])
+    admin.send("ACL SETUSER app -raft")
+    cluster.iterate()
+    assert ask(client, "RAFT REMOVE 3") == []
+    assert client.is_closed
+
+
+def test_an_error_does_not_reveal_the_type_of_a_revoked_key() -> None:
+    cluster, admin = with_app()
+    client = app_at(cluster[2])
+    cluster.cut.add((1, 2))
+    ask(admin, "ACL SETUSER app resetkeys", "SET a 1")
+    assert ask(client, "BLPOP a 0") == []
+    cluster.heal()
+    cluster.run(400)
+    assert ask(client) == ["NOPERM"]
