@@ -102,7 +102,7 @@ class Secrets:
         """Give a transport the secrets and certificates, now and after each reload."""
         self._transport = transport
         if self._config.peer_bind != self._config.bind:  # only if there is no secret
-            log.info("cluster_secret_file is not set: only nodes on this machine can connect")
+            log.info("cluster_secret_file is not set: the peer port listens only on loopback")
         self._exchange(self._contents)
 
     def reload_files(self) -> None:

@@ -16,7 +16,14 @@ from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.group import Group
 from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.membership.address_book import decode_address, id_of
-from raftkv.engine.membership.admission import Admission, AlreadyMember, Invitation, Invite, InviteAccepted
+from raftkv.engine.membership.admission import (
+    NEEDS_SECRET,
+    Admission,
+    AlreadyMember,
+    Invitation,
+    Invite,
+    InviteAccepted,
+)
 from raftkv.engine.membership.moves import Moves
 from raftkv.engine.status import ErrorCode, Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.engine.transport.duplicates import ISOLATED
@@ -57,6 +64,8 @@ def add_member(
     if replaces != NOBODY and replaces not in voters:
         failed = Failed(f"node {replaces} is not a voter and cannot be replaced")
         return lambda: failed
+    if admission.lacks_secret and admission.is_only_member:  # the peer port would refuse the join request
+        return lambda: Failed(NEEDS_SECRET)
     body = msgspec.msgpack.encode(Invite(own.peer_host, own.peer_port))
     addition = _Addition(admission, moves, Invitation(replaces, is_learner))
     admission.links.send_request(address, INVITE, body, addition.on_answer)

@@ -258,6 +258,10 @@ class Transport:
                 self._linked[node_id] = Peer(address, [urgent, *others])
         self._listener.close_unauthorized()
 
+    def close_unauthorized(self) -> None:
+        """Close the incoming connections that the `Callbacks` no longer accept."""
+        self._listener.close_unauthorized()
+
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
         """Set the accepted cluster secrets and the TLS configuration for peer connections.
 

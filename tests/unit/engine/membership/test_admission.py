@@ -122,7 +122,7 @@ def test_a_cluster_with_a_password_admits_no_node_without_a_secret(change: str) 
     cluster = cluster_with_addresses()
     assert cluster[1].ask(change) == [b"OK"]
     assert answer_at(cluster, 1, join()) == Rejected(
-        "this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
+        "this cluster authenticates clients: set cluster_secret_file before adding nodes"
     )
     cluster[1].set(cluster_secret_file="a file")
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)

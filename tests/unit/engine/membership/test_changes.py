@@ -155,7 +155,7 @@ def test_a_node_that_is_not_admitted_is_rejected() -> None:
     cluster.add_joining_node(7004)
     client.send("RAFT ADD 127.0.0.1 7004")
     assert str(reply_of(cluster, client)) == (
-        "ERR this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
+        "ERR this cluster authenticates clients: set cluster_secret_file before adding nodes"
     )
 
 

@@ -482,3 +482,21 @@ def test_raft_config_holds_the_shared_settings() -> None:
 def test_a_node_that_other_machines_cannot_reach_is_warned(members: str, bind: str, is_warned: bool) -> None:
     config = ServerConfig(members=Members().parse(members), bind=bind, protected_mode=False)
     assert ("set bind" in config.bind_warning) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("port", "mode", "expected"), [(0, "yes", True), (0, "optional", False), (7001, "yes", False)]
+)
+def test_certificates_authenticate_clients_only_if_every_port_requires_them(
+    port: int, mode: str, expected: bool
+) -> None:
+    config = ServerConfig(
+        port=port,
+        standalone_port=0,
+        tls_port=7443,
+        tls_auth_clients=mode,
+        tls_cert_file="cert",
+        tls_key_file="key",
+        tls_ca_cert_file="ca",
+    )
+    assert config.authenticates_clients is expected
