@@ -150,7 +150,7 @@ class Compactor:
             before_bytes = store.table_bytes()
             store.forget_compaction()
             is_complete = self._disks.compact_state(self._canceled)
-            store.flush()  # rocksdict does not report a failed compaction, but the next flush fails
+            store.flush()  # raises the error of a compaction that failed for another reason than space
             return max(0, before_bytes - store.table_bytes()) if is_complete else None
 
         def on_done(freed_bytes: int | None) -> None:

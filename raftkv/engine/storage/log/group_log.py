@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 
-from rocksdict import WriteBatch
+from rocksdict import CompactOptions, WriteBatch
 
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.engine.storage.log.rows import (
@@ -32,7 +32,7 @@ from raftkv.engine.storage.log.rows import (
     index_of,
 )
 from raftkv.engine.storage.log.writes import LogWrites, log_failures
-from raftkv.engine.storage.rocks import rows_between
+from raftkv.engine.storage.rocks import maybe_compact, rows_between
 from raftkv.raft.codec import ENTRY_HEADER_BYTES
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 
@@ -138,8 +138,8 @@ class GroupLog:
         """Free the disk space of compacted log entries, by running a RocksDB compaction on their keys."""
         first_index = self.first_index
         with self._writes.recording_corruption("compacting the Raft log"):
-            self._database.compact_range(ENTRIES_FIRST, entry_key(first_index))
-        self._reclaimed_index = first_index
+            if maybe_compact(self._database, ENTRIES_FIRST, entry_key(first_index), CompactOptions()):
+                self._reclaimed_index = first_index
 
     def reset(self, boundary: EntryId) -> None:
         """Drop all entries and restart the log after `boundary`, once a snapshot is durably installed.
