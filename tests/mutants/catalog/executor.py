@@ -12,7 +12,7 @@ from raftkv.server.core.executor.runner import Runner
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.rdb import imports
 from raftkv.server.scripting.runner import ScriptRunner
-from tests.mutants.mutant import Mutant, replaced, returning, wrapped
+from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 
 _IMPORTS = "unit/server/rdb/test_imports.py"
 _FLUSHES = "unit/server/core/executor/test_flushes.py"
@@ -68,5 +68,10 @@ MUTANTS = (
         wrapped(Keyspace, "set_string", _only_cache_the_record),
         killed_by=f"{_ONCE}::test_retry_at_a_new_leader_counts_once[True]",
         failure=r"AssertionError: assert \[2, b'2'\] == ",
+    ),
+    Mutant(
+        "flush_waits_for_its_own_evictions",
+        edited(Runner._check_may_flush, "self._has_commands and ", ""),
+        killed_by=f"{_FLUSHES}::test_a_flush_above_maxmemory_does_not_wait_for_evictions[flush0]",
     ),
 )

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.batch import decode_payload
-from tests.support.driven.cluster import three_nodes
+from raftkv.engine.group.batch import Answer, SubBatch, decode_payload
+from raftkv.server.core.resp.replies import OK
+from tests.support.driven.cluster import single_node, three_nodes
+from tests.support.executor import Replica
 
 
 def flushed_writes_count(writer_id: int, flusher_id: int, flush: list[str]) -> int:
@@ -34,3 +36,24 @@ def test_each_write_before_a_flush_is_in_an_earlier_entry(
     writer_id: int, flusher_id: int, flush: list[str]
 ) -> None:
     assert flushed_writes_count(writer_id, flusher_id, flush) == 0
+
+
+def test_a_flush_starts_an_entry_after_writes_in_bulk() -> None:
+    replica = Replica()
+    answer = Answer(None)
+    replica.executor.begin_entry(replica.next_id().index, 1, may_add=True)
+    replica.executor.execute(SubBatch(0, [[b"set", b"a", b"1"], [b"set", b"b", b"1"], [b"flushall"]]), answer)
+    assert answer.replies == [OK, OK]
+
+
+@pytest.mark.parametrize(
+    "flush", [["FLUSHALL"], ["FLUSHDB"], ["WATCH a", "MULTI", "FLUSHALL", "EXEC"], ["ONCE id 60 FLUSHALL"]]
+)
+def test_a_flush_above_maxmemory_does_not_wait_for_evictions(flush: list[str]) -> None:
+    node = single_node()
+    client = node.connect_standalone()
+    client.ask("MSET " + " ".join(f"key{number} v" for number in range(100)))
+    client.ask("CONFIG SET maxmemory 500 maxmemory-policy allkeys-lru")
+    last_index = node.core.last_index
+    assert client.ask(*flush)[-1] in (b"OK", [b"OK"])
+    assert node.core.last_index == last_index + 1
