@@ -150,3 +150,15 @@ def test_without_shards_a_script_of_the_http_api_sees_a_standalone_server(comman
     client.connection.session.is_http = True
     (info,) = client.ask([command, b"return redis.call('INFO', 'server')", b"0"])
     assert b"redis_mode:standalone" in info
+
+
+@pytest.mark.parametrize(
+    "refused", ["COPY {a}todo {a}b DB 1", "COPY {a}todo {a}b bogus", "MOVE {a}todo 1", "SORT {a}todo LIMIT x"]
+)
+def test_a_call_that_a_shard_refuses_does_not_end_its_script(refused: str) -> None:
+    shards = Shards(1, nodes_count=1)
+    shards.ask(1, "RPUSH {a}todo j1 j2")
+    text = b"""redis.call('LMOVE', KEYS[1], '{a}doing', 'LEFT', 'LEFT')
+        return redis.pcall(unpack(ARGV)).err:sub(1, 3)"""
+    assert shards.ask(1, [b"EVAL", text, b"1", b"{a}todo", *refused.encode().split()]) == [b"ERR"]
+    assert shards.ask(1, "LRANGE {a}todo 0 -1", "LRANGE {a}doing 0 -1") == [[b"j2"], [b"j1"]]
