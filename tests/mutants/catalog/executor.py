@@ -17,6 +17,7 @@ from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 _IMPORTS = "unit/server/rdb/test_imports.py"
 _FLUSHES = "unit/server/core/executor/test_flushes.py"
 _SETTINGS = "unit/server/core/executor/test_cluster_settings.py"
+_OPEN = "unit/server/scripting/test_open_collections.py"
 _ONCE = "unit/server/core/clients/test_once.py"
 
 
@@ -73,5 +74,12 @@ MUTANTS = (
         "flush_waits_for_its_own_evictions",
         edited(Runner._check_may_flush, "self._has_commands and ", ""),
         killed_by=f"{_FLUSHES}::test_a_flush_above_maxmemory_does_not_wait_for_evictions[flush0]",
+    ),
+    Mutant(
+        "refused_script_is_not_rolled_back",
+        edited(
+            ScriptRunner.run, "keyspace.rollback(", "isinstance(failure, CommandError) or keyspace.rollback("
+        ),
+        killed_by=f"{_OPEN}::test_an_error_between_commands_undoes_the_script",
     ),
 )
