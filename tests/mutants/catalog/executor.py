@@ -18,6 +18,7 @@ _IMPORTS = "unit/server/rdb/test_imports.py"
 _FLUSHES = "unit/server/core/executor/test_flushes.py"
 _SETTINGS = "unit/server/core/executor/test_cluster_settings.py"
 _OPEN = "unit/server/scripting/test_open_collections.py"
+_CHECKS = "unit/server/core/test_checks.py"
 _ONCE = "unit/server/core/clients/test_once.py"
 
 
@@ -81,5 +82,12 @@ MUTANTS = (
             ScriptRunner.run, "keyspace.rollback(", "isinstance(failure, CommandError) or keyspace.rollback("
         ),
         killed_by=f"{_OPEN}::test_an_error_between_commands_undoes_the_script",
+    ),
+    Mutant(
+        "refused_transaction_is_not_rolled_back",
+        edited(
+            Runner._run_each, "keyspace.rollback(", "isinstance(failure, CommandError) or keyspace.rollback("
+        ),
+        killed_by=f"{_CHECKS}::test_once_without_space_undoes_its_transaction_unless_it_is_a_retry",
     ),
 )

@@ -6,11 +6,12 @@ import pytest
 
 from raftkv.engine.group.batch import Answer, SubBatch
 from raftkv.server.core.checks import IMPORTING, first_refusal, not_served
-from raftkv.server.core.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, Error, Reply
+from raftkv.server.core.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, Encoded, Error, Reply
 from tests.support.executor import Replica, transaction
 
 #: In lowercase, because a new command table runs no other spelling in bulk.
 SET = [b"set", b"key", b"value"]
+ONCE = [b"ONCE", b"record", b"60", *SET]
 BEGIN_IMPORT = [b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb"]
 END_IMPORT = [b"RAFT", b"IMPORT", b"END", b"id"]
 
@@ -19,7 +20,8 @@ in_every_form = pytest.mark.parametrize(
     [
         pytest.param([SET], id="alone"),
         pytest.param([SET, SET], id="bulk"),
-        pytest.param([[b"ONCE", b"record", b"60", *SET]], id="once"),
+        pytest.param([ONCE], id="once"),
+        pytest.param([transaction([b"DEL", b"key"], ONCE)], id="once_in_transaction"),
         pytest.param([transaction([b"DEL", b"key"], SET)], id="transaction"),
         pytest.param([[b"EVAL", b"return redis.pcall('SET', 'key', 'value')", b"0"]], id="script"),
     ],
@@ -51,3 +53,13 @@ def test_a_transaction_gets_the_error_of_the_earliest_check() -> None:
     for earlier in (None, OUT_OF_MEMORY, IMPORTING, NO_SPACE, not_served(7)):
         refusals.append(earlier)
         assert first_refusal(refusals) == earlier
+
+
+def test_once_without_space_undoes_its_transaction_unless_it_is_a_retry() -> None:
+    replica = Replica(maxmemory=1)
+    assert replica.apply(ONCE, transaction(ONCE)) == [OK, [Encoded(b"+OK\r\n")]]
+    rows = replica.all_rows()
+    refusal = replica.write(*transaction(SET))
+    assert replica.write(*transaction([b"DEL", b"key"], [b"ONCE", b"other", b"60", *SET])) == refusal
+    assert replica.write(*transaction([b"DEL", b"record"], ONCE)) == refusal
+    assert replica.all_rows() == rows
