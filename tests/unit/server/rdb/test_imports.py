@@ -128,7 +128,9 @@ def test_only_the_same_import_can_repeat_begin() -> None:
 
 def test_an_import_whose_beginning_is_undone_rejects_no_writes() -> None:
     replica = Replica(command_bytes_max=100_000)
-    too_long = [b"ONCE", bytes(60_000), b"60", *words("RAFT IMPORT BEGIN id dump.rdb")]
+    too_long = transaction(
+        words("RAFT IMPORT BEGIN id dump.rdb"), [b"EVAL", b"return ARGV", b"0", bytes(120_000)]
+    )
     assert "no changes were made" in str(write(replica, too_long))
     assert write(replica, "SET a 1") == OK
 

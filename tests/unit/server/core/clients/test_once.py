@@ -230,3 +230,10 @@ def test_repeated_reply_waits_until_the_first_write_is_committed() -> None:
         client.send("ONCE a 60 INCR n")
         cluster.run(10)
     assert [client.replies() for client in clients] == [[], []]
+
+
+@pytest.mark.parametrize("command", ["RAFT IMPORT BEGIN id dump.rdb", "\0exec a b"])
+def test_admin_and_internal_commands_cannot_be_wrapped(command: str) -> None:
+    """Their own rules would not apply, for example that an import cannot start in a transaction."""
+    _, refusal = talk(single_node(), "MULTI", once("a", *command.encode().split()))
+    assert error_prefix(refusal) == "ERR"

@@ -38,6 +38,14 @@ def test_each_write_before_a_flush_is_in_an_earlier_entry(
     assert flushed_writes_count(writer_id, flusher_id, flush) == 0
 
 
+@pytest.mark.parametrize(
+    "flush", [["ONCE id 60 FLUSHALL", "FLUSHALL"], ["MULTI", "ONCE id 60 FLUSHALL", "EXEC", "FLUSHALL"]]
+)
+def test_once_does_not_hide_a_flush(flush: list[str]) -> None:
+    """The second flush deletes the record."""
+    assert flushed_writes_count(1, 1, flush) == 0
+
+
 def test_a_flush_starts_an_entry_after_writes_in_bulk() -> None:
     replica = Replica()
     answer = Answer(None)
