@@ -198,10 +198,11 @@ def test_small_ranges_are_deleted_row_by_row(count: int, ranges_count: int) -> N
     assert store.rows == {b"\x0100001": b"after"}
 
 
-def test_large_rows_are_not_read_to_learn_how_many_there_are() -> None:
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), [(0, 1 << 20), (1 << 20, 1)])
+def test_large_rows_are_not_read_to_learn_how_many_there_are(key_bytes: int, value_bytes: int) -> None:
     """FLUSHDB of 200 values of 10 MB read all of them."""
     store, pending = pending_over(0)
-    store.rows = {b"\x01%d" % number: bytes(1 << 20) for number in range(9)}
+    store.rows = {b"\x01%d" % number + bytes(key_bytes): bytes(value_bytes) for number in range(9)}
     pending.delete_range(b"\x01", b"\x02")
     store.write(pending.puts, pending.ranges, AppliedState())
     assert (store.range_deletes_count, store.rows) == (1, {})
