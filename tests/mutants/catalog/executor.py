@@ -1,4 +1,4 @@
-"""Bugs in imports, flushes, cluster settings and ONCE."""
+"""Bugs in building log entries: imports, flushes, rollbacks, cluster settings and ONCE."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.engine.group.batching import Batcher
 from raftkv.server.core.executor import executor
 from raftkv.server.core.executor.runner import Runner
 from raftkv.server.core.keyspace.keyspace import Keyspace
@@ -89,5 +90,10 @@ MUTANTS = (
             Runner._run_each, "keyspace.rollback(", "isinstance(failure, CommandError) or keyspace.rollback("
         ),
         killed_by=f"{_CHECKS}::test_once_without_space_undoes_its_transaction_unless_it_is_a_retry",
+    ),
+    Mutant(
+        "empty_entries_in_flight_are_unlimited",
+        edited(Batcher.is_backed_up, " or len(self._held) >= HELD_COUNT_MAX", ""),
+        killed_by="unit/engine/group/test_proposer.py::test_empty_entries_in_flight_are_limited",
     ),
 )

@@ -153,3 +153,17 @@ def test_a_new_leader_makes_no_entry_before_its_first_one_is_stored() -> None:
     cluster[1].group.transfer_to(2)
     cluster.settle()
     assert (cluster[2].group.is_leader, cluster[2].group.proposer.may_make_entry()) == (True, False)
+
+
+def test_empty_entries_in_flight_are_limited() -> None:
+    """A pipeline of RAFT BACKUP MARK during a slow fsync stopped the leader with a RecursionError."""
+    node = single_node()
+    proposer = node.group.proposer
+    node.ask("SET lock a PX 10")  # its expiry scans the uncommitted state
+    node.disk.is_slow = True
+    entry_ids = [proposer.maybe_log_time() for _ in range(batching.HELD_COUNT_MAX + 1)]
+    assert entry_ids.count(None) == 1
+    node.cluster.run(20)
+    node.disk.is_slow = False
+    node.cluster.settle()
+    assert proposer.maybe_log_time() is not None
