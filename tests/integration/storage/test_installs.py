@@ -255,9 +255,9 @@ def test_leftovers_of_another_process_are_removed_at_startup(node: Path, leader:
     (node / "incoming" / ("0" * 32)).mkdir()
     wrong = Path(shutil.copytree(begun.path, node / "incoming" / ("1" * 32)))
     assert (wrong / "manifest").exists()
-    (node / "0.view").mkdir()
+    (node / "0.raftkv-view").mkdir()
     DataDir.open(node, 1).close()
-    assert {"snapshots", "0.view"}.isdisjoint(names_in(node))
+    assert {"snapshots", "0.raftkv-view"}.isdisjoint(names_in(node))
     assert names_in(node / "incoming") == [snapshot.manifest.snapshot_id.hex()]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.engine import node
 from raftkv.engine.node import Node
-from raftkv.engine.storage import handle
+from raftkv.engine.storage import directory, handle
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 
 _HANDLE = "unit/engine/storage/test_handle.py"
@@ -34,5 +34,11 @@ MUTANTS = (
         "node_starts_without_its_volume",
         returning(node, "check_volume", None),
         killed_by=f"{_HANDLE}::test_a_node_starts_only_on_its_required_volume",
+    ),
+    Mutant(
+        "restore_owns_everything_beside_its_marker",
+        edited(directory._obstacles_to_restore, "names - _RESTORED", "()"),
+        killed_by="unit/backup/test_restore.py::test_a_repeated_restore_deletes_only_its_own_files[data.old]",
+        failure="DID NOT RAISE",
     ),
 )

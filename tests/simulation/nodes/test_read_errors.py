@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.engine.storage.state.installs import PLACEHOLDER
 from tests.simulation.nodes.disk import Operation
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
@@ -154,7 +155,7 @@ async def test_a_single_node_retries_a_bad_sector_with_backoff(world: World) -> 
     reads: list[str] = []
     node.disk.on_operation = lambda operation, name: operation == "read" and reads.append(name)
     await asyncio.sleep(20)
-    attempts = [name for name in reads if name.startswith("0.") and name != "0.placeholder"]  # one view each
+    attempts = [name for name in reads if name.startswith("0.") and name != PLACEHOLDER]  # one view each
     assert 1 <= len(attempts) <= 4
     assert len(node.failures) == 1
 

@@ -21,6 +21,7 @@ from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.directory import RESTORING, read_identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.format_file import read_format
+from raftkv.engine.storage.rocks import VIEW_PREFIX
 from raftkv.engine.version import encode_cluster_version
 from raftkv.raft.types import CLUSTER_VERSION
 from raftkv.server.core.config.settings import ServerConfig
@@ -251,3 +252,17 @@ def test_a_corrupt_archive_leaves_no_node_behind(tmp_path: Path, objects: str, i
     victim.write_bytes(content)
     restore(choose_restore_point(archive, RestoreTarget()), tmp_path / "data")
     assert_is_restored(tmp_path / "data")
+
+
+@pytest.mark.parametrize("name", ["data.old", "0.old", "MEMBERS"])
+def test_a_repeated_restore_deletes_only_its_own_files(
+    restore_point: RestorePoint, tmp_path: Path, name: str
+) -> None:
+    """The operator has moved the original directory, or its contents, back after a failed restore."""
+    for each in (RESTORING, "STORAGE", f"{VIEW_PREFIX}view", name):
+        (tmp_path / each).touch()
+    with pytest.raises(DataDirRefused, match=f"contains '{name}'; a restore needs an empty directory"):
+        restore(restore_point, tmp_path)
+    (tmp_path / name).unlink()
+    restore(restore_point, tmp_path)
+    assert_is_restored(tmp_path)

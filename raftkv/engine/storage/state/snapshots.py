@@ -61,7 +61,7 @@ def make_checkpoint(kv_store: KvStore, snapshots_path: Path) -> Path:
     """
     with disk_failures(f"creating a snapshot in {snapshots_path}"):
         snapshots_path.mkdir(exist_ok=True)
-        # Strip suffixes: RocksDB builds a checkpoint in "<name>.tmp", and reading one creates "0.<random>".
+        # Strip suffixes: RocksDB builds a checkpoint in "<name>.tmp", and reading one creates "0.<suffix>".
         numbers = [int(name.partition(".")[0]) for name in os.listdir(snapshots_path)]
     path = snapshots_path / str(max(numbers, default=0) + 1)  # RocksDB makes it
     try:

@@ -415,3 +415,10 @@ def test_only_the_owner_may_enter_a_data_directory(tmp_path: Path, caplog: pytes
     DataDir.open(path, 1).close()
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
     assert caplog.messages == [f"{path} was accessible to other users (mode 755): changed its mode to 700"]
+
+
+def test_startup_keeps_directories_that_only_resemble_temporary_ones(tmp_path: Path) -> None:
+    DataDir.open(tmp_path, 1).close()
+    (tmp_path / "0.1.0-backup").mkdir()
+    DataDir.open(tmp_path, 1).close()
+    assert (tmp_path / "0.1.0-backup").exists()
