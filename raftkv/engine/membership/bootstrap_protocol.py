@@ -188,7 +188,7 @@ def decide_restore(
             return Wait(f"waiting for node {report.node_id} to choose entry {own.restoring} of this backup")
         found = "was restored to a different point" if report.restored else "was started without a restore"
         return Blocked(
-            f"node {report.node_id} {found}; empty its directory and use the same restore point on all nodes"
+            f"node {report.node_id} {found}; move its data aside and use the same restore point on all nodes"
         )
     return Restore()
 
@@ -201,7 +201,7 @@ def _blocker(own: Identity, peers: list[Identity]) -> Blocked | None:
                 f"{report.peer_address} has seen cluster {report.seen_cluster_id.hex()}, but no listed"
                 " member is reachable; start its members or add them to `members`. To bootstrap a new"
                 " cluster, remove this address from the old cluster if it is still running. Then stop all"
-                " listed nodes, empty their data directories, and restore a backup or restart them"
+                " listed nodes, move their data aside, and restore a backup or restart them"
             )
     for report in peers:
         if report.members != own.members:
@@ -225,7 +225,7 @@ def _decide_with_cluster(own: Identity, bootstrapped: list[Identity]) -> Decisio
             " point, or empty this directory to join"
         )
     if own.agreed:
-        return Blocked(f"{found}, but this node is bootstrapping another one; empty its directory to join")
+        return Blocked(f"{found}, but this node is bootstrapping another one; move its data aside to join")
     return JoinCluster(next(iter(clusters)))
 
 

@@ -42,8 +42,8 @@ from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, Proto
 
 _LEADERSHIP_LOST = Failed("this node lost leadership before the change started", is_temporary=True)
 _IS_CLONE = Failed(
-    "the node at this address is a clone of a running member. To add a new member, empty the clone's data"
-    " directory; to move the member, stop the original first"
+    "the node at this address is a clone of a running member. To add a new member, move the clone's data"
+    " aside; to move the member, stop the original first"
 )
 _OTHER_CHANGE = Waiting("another membership change is in progress")
 _STILL_REMOVING = Waiting("the leader is still applying writes or removing expired keys")
