@@ -70,4 +70,9 @@ MUTANTS = (
         returning(sqlite, "sync_file", None),
         killed_by="unit/engine/storage/log/test_contract.py::test_sqlite_durably_empties_a_recovered_write_ahead_log",
     ),
+    Mutant(
+        "read_error_proves_corruption",
+        edited(verification.StateVerifier._continue, " and not is_read_error(failure)", ""),
+        killed_by="simulation/nodes/test_full_disks.py::test_unreadable_states_are_not_deleted_for_a_snapshot",
+    ),
 )

@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
+from unittest.mock import patch
 
 import pytest
 
+from raftkv.engine.health import verification
+from raftkv.engine.storage.errors import ReadFailed
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
+from tests.unit.engine.storage.states import flip_bit, largest_table
 
 MB: Final = 1 << 20
 VALUE_BYTES: Final = MB // 4
@@ -216,3 +221,40 @@ async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(worl
     await world.event(text="stored snapshot")
     await world.cli("backup", "verify", archive)
     await check_recovery(world, group, 0)
+
+
+async def without_space_for_a_snapshot(world: World) -> list[Machine]:
+    """Return three nodes, the leader first. The followers have no space for a second copy of their state."""
+    leader, *followers = group = await bootstrap(world)
+    await store(world, leader, 10)
+    await world.compact(group)
+    await world.until(lambda: all(each.disk.used_bytes("data/log") < MB for each in group))
+    await leave_free(followers, 10)
+    return group
+
+
+@pytest.mark.slow
+@scenario
+async def test_unreadable_states_are_not_deleted_for_a_snapshot(world: World) -> None:
+    """Both followers have read errors, even while they verify their files. Then the leader is lost."""
+    leader, *followers = await without_space_for_a_snapshot(world)
+    count = await leader.call("DBSIZE")
+    with patch.object(verification, "verify_table", side_effect=ReadFailed("verifying", "I/O error")):
+        for node in followers:
+            node.engine.disks.kv_store.recorder.mark("I/O error", SUSPECT_FILE)
+        await world.until(lambda: len(world.logged("snapshot_failed")) >= 4 or world.logged("state_dropped"))
+        assert not world.logged("state_dropped")
+        leader.crash()
+    await world.until(lambda: len(world.logged("verified")) == 2)
+    await asyncio.sleep(5)
+    assert await followers[0].call("DBSIZE") == count
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_corrupt_state_is_deleted_for_a_snapshot(world: World) -> None:
+    _, victim, _ = await without_space_for_a_snapshot(world)
+    flip_bit(largest_table(victim.data_dir / "state"))
+    victim.engine.disks.kv_store.request_verification()
+    await world.until(lambda: world.logged("state_resynced"))
+    assert world.logged("state_dropped", on=victim)

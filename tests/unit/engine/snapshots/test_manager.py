@@ -464,15 +464,17 @@ def test_a_follower_rejects_corruption_that_the_leader_missed_and_the_leader_sus
     assert leader.kv_store.take_verification_request()
 
 
-@pytest.mark.parametrize("does_it_help", [True, False])
-def test_corrupt_tables_are_deleted_only_if_the_snapshot_then_fits(
-    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, does_it_help: bool
+@pytest.mark.parametrize(("is_confirmed", "does_it_help"), [(True, True), (True, False), (False, True)])
+def test_tables_are_deleted_only_if_they_are_corrupt_and_the_snapshot_then_fits(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, is_confirmed: bool, does_it_help: bool
 ) -> None:
     leader, follower = sides
+    if is_confirmed:
+        follower.manager.on_corruption_confirmed()
     follower.kv_store.become_placeholder("a test")
     follower.space.floor_bytes = 0 if does_it_help else 1 << 30
     leader.manager.send_to(2)
     leader.jobs.run()
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=1000))
     exchange_all(leader, follower)
-    assert any(follower.data_dir.state_path.glob("*.sst")) is not does_it_help
+    assert any(follower.data_dir.state_path.glob("*.sst")) is not (is_confirmed and does_it_help)
