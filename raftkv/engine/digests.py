@@ -47,7 +47,7 @@ class Comparison(Struct, frozen=True, array_like=True):
 
     #: The number of ranges that this pass has compared.
     ranges_count: int = 0
-    #: True if this pass was started to confirm a new suspect.
+    #: True if this pass was started to confirm a new suspect, or because of a mismatched delta.
     is_urgent: bool = False
     #: The nodes that agreed in all of these ranges, and those that were outvoted in any.
     matching: frozenset[int] = frozenset()

@@ -149,4 +149,9 @@ MUTANTS = (
         edited(Executor._open, "store.get(COMPARISON_ROW)", "None"),
         killed_by=f"{_NODES}::test_a_pass_continues_after_a_restart_of_all_nodes",
     ),
+    Mutant(
+        "mismatched_deltas_keep_starting_passes",
+        edited(CorruptionCheck.on_tick, " or self.comparison.differing", ""),
+        killed_by=f"{_UNIT}::test_mismatched_deltas_without_a_majority_cause_one_pass_and_no_resync",
+    ),
 )

@@ -331,7 +331,6 @@ MUTANTS = (
         "delta_is_based_on_a_row_of_the_same_entry",
         _delta_onto_the_previous_version,
         killed_by=f"{_TESTS}::test_a_row_can_be_edited_twice_in_an_entry",
-        failure=": WrongBase: ",
     ),
     _mutant(
         "ranges_are_deleted_after_the_puts", _delete_ranges_last, "test_keys_that_are_set_after_a_flush_stay"

@@ -20,7 +20,7 @@ from raftkv.backup.archive.archive import LEASE_MS
 from raftkv.backup.archive.errors import AccessDenied, StoreUnavailable
 from raftkv.backup.archive.timeline import format_time
 from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.steps import archived_index
+from tests.simulation.nodes.steps import archived_index, corrupt_value
 from tests.simulation.nodes.world import World, scenario
 
 TAKEOVER_SECONDS = LEASE_MS / 1000 + 3 * ROUND_SECONDS
@@ -403,3 +403,22 @@ async def test_an_agent_exits_promptly_at_sigterm(world: World) -> None:
     agent.process.send_signal(signal.SIGTERM)
     await world.until(lambda: not agent.process.is_alive, "the agent has exited", seconds=5)
     assert agent.process.returncode == 0
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_wrong_row_on_the_leader_reaches_neither_followers_nor_backups(world: World) -> None:
+    """The row is large enough for EXPIRE to be logged as a delta."""
+    leader, follower, _ = group = await world.bootstrap()
+    value = b"good".center(1000)
+    await leader.call("SET", "k", value)
+    agent = Agent(world, follower)
+    await agent.write("before")
+    corrupt_value(leader)
+    leader.server.executor._cache.clear()
+    assert await leader.call("EXPIRE", "k", 1000) == 1
+    await world.until(lambda: world.logged("state_resynced"), seconds=15)
+    await agent.write("after")
+    assert [line.host for line in world.logged("state_resynced")] == [leader]
+    for node in [*group, await restored(world)]:
+        assert await node.call("GET", "k") == value

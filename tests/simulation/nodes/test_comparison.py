@@ -12,7 +12,7 @@ from raftkv.engine.digests import Comparison
 from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.raft.types import NOBODY
 from tests.simulation.nodes.machine import Machine
-from tests.simulation.nodes.steps import fields, until_status_says
+from tests.simulation.nodes.steps import corrupt, corrupt_value, fields, until_status_says
 from tests.simulation.nodes.world import World, scenario
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.wire import NoAnswer
@@ -25,12 +25,6 @@ def _short_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def state(node: Machine) -> Comparison:
     return node.engine.corruption_check.comparison if node.server else Comparison()
-
-
-def corrupt(node: Machine, row_key: bytes, row: bytes | None = b"wrong") -> None:
-    """Change a row as faulty memory would: with valid checksums."""
-    store = node.engine.disks.kv_store
-    store.write({row_key: row}, (), store.applied)
 
 
 async def in_mid_pass(world: World, keys_count: int = 20) -> list[Machine]:
@@ -96,12 +90,6 @@ async def rejects_reads(node: Machine) -> bool:
         return "LOADING" in str(await node.call("GET", "k"))
     except NoAnswer:
         return True
-
-
-def corrupt_value(node: Machine) -> None:
-    rows = node.engine.disks.kv_store.scan(FIRST_ROW, None)
-    ((row_key, row),) = [each for each in rows if b"good" in each[1]]
-    corrupt(node, row_key, row.replace(b"good", b"evil"))
 
 
 @scenario

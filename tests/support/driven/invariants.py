@@ -17,7 +17,7 @@ def check_uncommitted_state(node: Node) -> None:
     for entry in node.disk.entries:
         if entry.kind is COMMAND and entry.index > node.rows.applied.index:
             changes = decode_payload(entry.payload).changes
-            as_delta = {each.row_key: resolve(each, expected.get(each.row_key)) for each in changes.deltas}
+            as_delta = {each.row_key: resolve(each, expected.get(each.row_key))[0] for each in changes.deltas}
             for first, end in changes.ranges:
                 expected = {key: row for key, row in expected.items() if not first <= key < end}
             expected |= changes.puts | as_delta

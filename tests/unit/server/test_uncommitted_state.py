@@ -7,7 +7,6 @@ import pytest
 from raftkv.engine.group import batching, proposer
 from raftkv.engine.group.removal import CLEANUP_COUNT_MAX
 from raftkv.engine.storage import overlay
-from raftkv.engine.storage.deltas import WrongBase
 from raftkv.raft.types import LEADER
 from raftkv.server.core.executor import runner
 from raftkv.server.core.keyspace import layout
@@ -334,18 +333,6 @@ def test_a_wrong_record_in_the_leaders_cache_stops_no_follower() -> None:
     cluster[1].executor.keyspace.record_of(b"a").value = bytes(1000) + b"x" + bytes(999)
     cluster[1].ask("EXPIRE a 100")
     assert_equal_rows(cluster)
-
-
-def test_a_follower_with_a_wrong_row_stores_nothing_of_the_entry_and_stops() -> None:
-    cluster, row_key = three_nodes(), layout.key_row(0, b"a")
-    cluster[1].ask([b"SET", b"a", bytes(2000)])
-    cluster.run(200)
-    cluster[2].rows.rows[row_key] += b"x"
-    before = dict(cluster[2].rows.rows)
-    cluster[1].connect().send("EXPIRE a 100", "SET b 1")
-    with pytest.raises(WrongBase, match=row_key.hex()):
-        cluster.run(200)
-    assert cluster[2].rows.rows == before
 
 
 def test_followers_and_restarts_run_no_command() -> None:

@@ -10,8 +10,6 @@ from pyrage import x25519
 
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import RestorePoint
-from raftkv.backup.archive.errors import TimelineMismatch
-from raftkv.backup.archive.timeline import RestoreTarget
 from raftkv.server.core.keyspace.layout import key_row
 from tests.support.cli import raftkv
 from tests.unit.backup.groups import (
@@ -20,7 +18,7 @@ from tests.unit.backup.groups import (
     archived_group,
     small_archive,
 )
-from tests.unit.backup.restoring import assert_is_restored, assert_no_node_starts, restore
+from tests.unit.backup.restoring import assert_is_restored, assert_no_node_starts
 
 
 @pytest.fixture(scope="module")
@@ -45,9 +43,9 @@ def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, t
     assert (told.returncode, told.stdout.count("CORRUPT: ") > 0) == (1, True)
     group.store.write({row_key: row}, [], group.store.applied)
     group.write("HSET hash b 1")
-    with pytest.raises(TimelineMismatch, match="entry 3 does not apply to the snapshot at entry 2"):
-        restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "data")
-    assert_no_node_starts(tmp_path / "data")
+    told = raftkv("restore", "archive", "--data-dir", "data", cwd=tmp_path)
+    assert told.returncode == 0
+    assert f"warning: row {row_key.hex()} differed" in told.stderr
 
 
 def test_a_restore_names_its_entry_and_prints_warnings(group: ArchivedGroup, tmp_path: Path) -> None:

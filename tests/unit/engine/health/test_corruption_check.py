@@ -13,6 +13,7 @@ from raftkv.engine.health import corruption_check
 from raftkv.engine.storage.errors import StateCorrupted
 from raftkv.engine.storage.space import DiskUsage
 from raftkv.raft.types import EntryId
+from raftkv.server.core.keyspace import layout
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.driven.cluster import Cluster, three_nodes
 
@@ -222,3 +223,51 @@ def test_the_default_settings_resync_a_node_within_two_minutes() -> None:
     with pytest.raises(StateCorrupted):
         cluster.run(120_000)
     assert cluster[3].rows.recorder.found
+
+
+LARGE_ROW = layout.key_row(0, b"large")
+
+
+def with_large_value(monkeypatch: pytest.MonkeyPatch, middles: dict[int, bytes | None]) -> Cluster:
+    """Return a cluster with no pass due, and a value with a wrong middle, or missing, on the given nodes."""
+    monkeypatch.setattr(corruption_check, "_ASK_NS", 100_000_000)
+    cluster = three_nodes()
+    cluster[1].ask([b"SET", b"large", b"good".center(1000)])
+    cluster.run(200)
+    for node_id, middle in middles.items():
+        row = cluster[node_id].rows.get(LARGE_ROW)
+        put(cluster, node_id, LARGE_ROW, middle and row.replace(b"good", middle))
+        cluster[node_id].executor._cache.clear()
+    return cluster
+
+
+@pytest.mark.parametrize(("victim", "middle"), [(1, b"evil"), (2, b"evil"), (2, None)])
+def test_a_mismatched_delta_starts_a_pass_that_finds_the_wrong_node(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, victim: int, middle: bytes | None
+) -> None:
+    cluster = with_large_value(monkeypatch, {victim: middle})
+    assert cluster[1].ask("EXPIRE large 100") == [1]
+    with pytest.raises(StateCorrupted, match="differs from the majority"):
+        cluster.run(5000)
+    assert [each for each in cluster.nodes.values() if each.rows.recorder.found] == [cluster[victim]]
+    assert cluster[3].rows.get(LARGE_ROW).endswith(b"good".center(1000))
+    assert f"row {LARGE_ROW.hex()} differs from the leader's" in caplog.text
+
+
+def test_mismatched_deltas_without_a_majority_cause_one_pass_and_no_resync(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = with_large_value(monkeypatch, {1: b"1111", 2: b"2222", 3: b"3333"})
+    cluster[1].ask("APPEND large x")
+    result = next_pass(cluster)
+    assert result.disputed == {1, 2, 3}
+    assert cluster[1].ask("APPEND large x") == [1002]
+    cluster.run(500)
+    assert state(cluster) == result
+
+
+def test_a_mismatched_row_that_is_overwritten_causes_no_resync(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = with_large_value(monkeypatch, {1: b"evil"})
+    cluster[1].ask("APPEND large x")
+    cluster[1].ask("SET large new")
+    assert next_pass(cluster).verified == {1, 2, 3}

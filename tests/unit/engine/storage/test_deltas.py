@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.group.batch import Changes, Payload, decode_payload, encode_payload
-from raftkv.engine.storage.deltas import WrongBase, delta_of, resolve
+from raftkv.engine.storage.deltas import delta_of, resolve
 from raftkv.engine.storage.row_store import Delta
 
 #: With few distinct bytes, the common prefix and suffix often overlap.
@@ -23,7 +22,7 @@ def test_a_delta_turns_its_base_into_the_row(
     base, row = bytes(len(head)) + left + old + right, head + left + new + right
     for is_page in False, True:
         if (delta := delta_of(b"k", base, row, is_page)) is not None:
-            assert resolve(delta, base) == row
+            assert resolve(delta, base) == (row, True)
 
 
 @given(
@@ -39,21 +38,21 @@ def test_a_delta_carries_no_more_than_the_head_and_the_new_bytes(
 
 
 @given(st.integers(24, 999), st.integers(1, 255))
-def test_a_base_that_differs_in_a_kept_byte_is_rejected(pos: int, flipped: int) -> None:
+def test_a_base_that_differs_in_a_kept_byte_is_noticed(pos: int, flipped: int) -> None:
     base = Random(0).randbytes(1000)
     delta = delta_of(b"k", base, base[:500] + b"new" + base[500:])
     assert delta is not None
-    with pytest.raises(WrongBase):
-        resolve(delta, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
+    _, is_match = resolve(delta, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
+    assert not is_match
 
 
-def test_a_delta_is_rejected_without_a_base_and_a_second_time() -> None:
+def test_a_delta_does_not_match_without_a_base_or_a_second_time() -> None:
     base = Random(0).randbytes(1000)
     delta = delta_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
     assert delta is not None
     for wrong in None, b"", base[:-1], row:
-        with pytest.raises(WrongBase, match="row 016b differs"):
-            resolve(delta, wrong)
+        _, is_match = resolve(delta, wrong)
+        assert not is_match
 
 
 def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
@@ -68,7 +67,7 @@ def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
         if (delta := delta_of(b"k", base, row)) is None:
             assert 2 * len(new) > len(row)
         else:
-            assert resolve(delta, base) == row
+            assert resolve(delta, base) == (row, True)
             assert len(delta.middle) <= len(new)
 
 

@@ -23,13 +23,13 @@ from raftkv.engine.group.batch import (
     encode_batch,
     encode_payload,
 )
-from raftkv.engine.storage.deltas import WrongBase
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import EntryId
 from raftkv.server.core.command_table import CommandSpec, CommandTable, KeySpec
 from raftkv.server.core.executor.answers import pack_replies
 from raftkv.server.core.executor.transactions import TOO_LATE
+from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.errors import ExpiryPending, WrongType
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.layout import KEYS
@@ -356,17 +356,16 @@ def test_a_lost_entry_leaves_nothing_behind() -> None:
     assert replica.apply([b"INCR", b"n"], [b"MGET", b"lost", b"other"]) == [2, [None, b"1"]]
 
 
-def test_a_follower_whose_row_differs_stores_nothing_of_the_entry() -> None:
+def test_a_follower_whose_row_differs_applies_the_entry_and_reports_the_row() -> None:
     leader, follower = Replica(), Replica()
     leader.write(b"SET", b"k", b"a" * 4000)
     follower.write(b"SET", b"k", b"b" * 4000)
-    before = follower.all_rows()
     leader.apply([b"SET", b"other", b"1"], [b"EXPIRE", b"k", b"9"])
     assert len(leader.last_entry) < 300
-    with pytest.raises(WrongBase):
-        follower.follow(leader)
-    follower.commit()
-    assert follower.all_rows() == before
+    follower.follow(leader)
+    assert follower.read(b"GET", b"other") == b"1"
+    assert follower.executor.take_mismatch() == layout.key_row(0, b"k")
+    assert follower.executor.take_mismatch() is None
 
 
 @pytest.mark.parametrize("write", [(b"SET", b"a"), (b"JSON.SET", b"a", b"$")])
