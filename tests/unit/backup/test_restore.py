@@ -266,3 +266,17 @@ def test_a_repeated_restore_deletes_only_its_own_files(
     (tmp_path / name).unlink()
     restore(restore_point, tmp_path)
     assert_is_restored(tmp_path)
+
+
+def test_a_restore_falls_back_to_the_latest_intact_snapshot(group: ArchivedGroup) -> None:
+    """The last snapshot has a corrupt part, and the one before it a missing part."""
+    archive = group.cluster_archive
+    for damage in (Path.unlink, flip_bit):
+        before = archive.stored_parts()
+        group.write("INCR a")
+        group.add_snapshot()
+        new_parts = archive.stored_parts() - before
+        last = archive.manifest_of(archive.timelines()[0].snapshots[-1])
+        (digest,) = (file.digest.hex() for file in last.files if file.name.startswith("MANIFEST"))
+        damage(Path(archive.url, next(name for name in new_parts if digest in name)))
+    assert rows_at(archive.locate(RestoreTarget())) == group.replica.all_rows()
