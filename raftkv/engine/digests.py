@@ -92,17 +92,22 @@ class PendingDigest:
     steps: DigestSteps | None = None
 
 
+def decode_comparison(payload: bytes | None) -> Comparison:
+    """Decode the payload of a DIGEST entry. Return the initial state if it is missing or invalid."""
+    try:
+        return msgpack.decode(payload, type=Comparison) if payload else Comparison()
+    except DecodeError as error:
+        log.warning("ignoring invalid consistency check state: %s", error)
+        return Comparison()
+
+
 def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
     """Prepare to hash the key range that a replica consistency check (DIGEST entry) names in `payload`.
 
     `scan(key)` iterates over the rows from `key` on. There is nothing to hash if `scan` is None, or if
     `payload` is missing or invalid.
     """
-    try:
-        comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
-    except DecodeError as error:
-        log.warning("ignoring invalid consistency check state: %s", error)
-        comparison = Comparison()
+    comparison = decode_comparison(payload)
     if scan is None or comparison.first is None:
         return PendingDigest(comparison)
     rows_max = _RANGE_ROWS * comparison.range_scale

@@ -22,6 +22,7 @@ from raftkv.backup.archive.timeline import format_time
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import archived_index, corrupt_value
 from tests.simulation.nodes.world import World, scenario
+from tests.support.comparison import shorten_comparison
 
 TAKEOVER_SECONDS = LEASE_MS / 1000 + 3 * ROUND_SECONDS
 
@@ -422,3 +423,27 @@ async def test_a_wrong_row_on_the_leader_reaches_neither_followers_nor_backups(w
     assert [line.host for line in world.logged("state_resynced")] == [leader]
     for node in [*group, await restored(world)]:
         assert await node.call("GET", "k") == value
+
+
+@pytest.mark.parametrize("is_source", [True, pytest.param(False, marks=pytest.mark.release)])
+@pytest.mark.slow
+@scenario
+async def test_a_snapshot_is_replaced_if_its_source_is_outvoted(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_source: bool
+) -> None:
+    """The agent is paused until the node has resynced, so only the log shows what happened."""
+    leader, source, other = await world.bootstrap()
+    await leader.call("SET", "k", "good")
+    await asyncio.sleep(1)
+    corrupt_value(source if is_source else other)
+    agent = Agent(world, source)
+    await agent.write("before")
+    agent.process.pause()
+    with monkeypatch.context() as patch:
+        shorten_comparison(patch)
+        await world.event("data_match")
+    agent.process.resume()
+    await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
+    await agent.write("after")
+    assert await (await restored(world)).call("GET", "k") == b"good"
+    assert len(agent.objects("*/timelines/*/snapshots/*")) == 1 + is_source
