@@ -101,6 +101,11 @@ def decode_comparison(payload: bytes | None) -> Comparison:
         return Comparison()
 
 
+def inconsistency_warning(node_id: int) -> str:
+    """Return the warning of a tool that uses the data of a node that is listed in `Comparison.differing`."""
+    return f"this data may be wrong, because it is from node {node_id}, which failed a consistency check"
+
+
 def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
     """Prepare to hash the key range that a replica consistency check (DIGEST entry) names in `payload`.
 

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.digests import inconsistency_warning
 from raftkv.engine.node import TICK_SECONDS, Node
 from raftkv.engine.offline.backup_file import extract_state, open_backup, write_backup
 from raftkv.engine.offline.check import check_quickly, locked_for_reading
@@ -59,6 +60,8 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
     finally:
         if node.loop.is_running:  # otherwise the snapshot is removed at the next startup
             worker.submit(remove)
+    if (node_id := node.config.node_id) in node.engine.corruption_check.comparison.differing:
+        log.warning("%s: %s", path, inconsistency_warning(node_id))
     log.info("backed up the state at index %d to %s", made.result().manifest.index, path)
 
 
@@ -99,4 +102,6 @@ def recover(config: EngineConfig, storage: Storage) -> None:
             force_new_cluster(plan, custom)
     except (DataDirRefused, StorageFailure) as failure:
         raise Stopped(str(failure)) from failure
+    if plan.is_inconsistent:
+        log.warning("%s", inconsistency_warning(plan.node_id))
     log.warning("forced a new cluster after index %d, without replicas %s", plan.last.index, plan.lost_ids)

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.replica import NotDone
 from raftkv.replica.testing import Simulation
+from tests.support.comparison import LAST_ROW, shorten_comparison
 from tests.unit.replica.bank import Bank
 
 pytestmark = pytest.mark.raftkv_seeds(1)
@@ -67,3 +68,19 @@ async def test_an_unlisted_replica_is_ready_as_a_learner(simulation: Simulation)
     await cluster[leader].add(unlisted, learner=True)
     await asyncio.wait_for(cluster[other].ready(), 5)
     assert [each.suffrage for each in cluster[other].members] == ["voter", "learner"]
+
+
+@pytest.mark.slow
+async def test_the_backup_of_an_inconsistent_replica_logs_a_warning(
+    simulation: Simulation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two replicas have no majority, so neither is quarantined."""
+    shorten_comparison(monkeypatch)
+    cluster = await simulation.start(Bank, 2)
+    await cluster[1].apply(Bank.deposit, "ann", 5)
+    store = cluster[1]._engine.disks.kv_store
+    store.write({LAST_ROW: b"wrong"}, (), store.applied)
+    await asyncio.sleep(5)
+    await cluster[1].backup(tmp_path / "backup")
+    assert "node 1, which failed a consistency check" in caplog.text
+    store.write({LAST_ROW: None}, (), store.applied)  # the simulation ends by comparing the replicas

@@ -66,6 +66,8 @@ def warning_of(recovery: Recovery) -> Iterator[str]:
             f"* Entries {recovery.applied_index + 1} to {last.index} may not have been committed."
             " They will be kept and applied."
         )
+    if recovery.is_inconsistent:
+        yield f"* Node {node_id} failed a consistency check, so its data MAY BE WRONG. Prefer another node."
     if node_id not in recovery.old.voter_ids:
         yield f"* Node {node_id} is not a voter, so it may be missing ANY NUMBER of acknowledged writes."
     if len(recovery.old.voter_ids) > 1:

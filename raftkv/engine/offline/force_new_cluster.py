@@ -13,7 +13,9 @@ import os
 from contextlib import closing
 from dataclasses import dataclass
 
+from raftkv.engine.digests import COMPARISON_ROW, decode_comparison
 from raftkv.engine.offline.check import Report
+from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
@@ -38,6 +40,8 @@ class Recovery:
     last: EntryId
     #: The log was applied, and therefore committed, up to this index.
     applied_index: int
+    #: True if the node failed its last consistency check.
+    is_inconsistent: bool
 
     @property
     def node_id(self) -> int:
@@ -79,7 +83,13 @@ def plan_recovery(report: Report) -> Recovery:
     encoded = applied.membership if log.is_reset else log.membership or applied.membership
     initial_members = [node_id for node_id, _ in identity.members]
     old = decode_membership(encoded) if encoded else initial_membership(initial_members)
-    return Recovery(report, identity, old, log.last_id, applied.index)
+    with closed_state(report.path / report.pointer.directory) as state:
+        stored = state.get(COMPARISON_ROW)
+    comparison = decode_comparison(stored if log.is_reset else log.comparison or stored)
+    is_inconsistent = (
+        comparison.cluster_id == identity.cluster_id and identity.node_id in comparison.differing
+    )
+    return Recovery(report, identity, old, log.last_id, applied.index, is_inconsistent)
 
 
 def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:

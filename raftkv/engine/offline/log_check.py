@@ -38,7 +38,7 @@ from raftkv.engine.storage.log.rows import (
 from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.rocks import open_read_only, rows_between
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
+from raftkv.raft.types import COMMAND, DIGEST, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
 
 PART: Final = "log"
 _ENTRIES_PER_PROGRESS: Final = 5000
@@ -57,6 +57,8 @@ class LogSummary:
     last_time_ms: int = 0
     #: The latest membership in the log, which is the one in effect. Empty if there is none.
     membership: bytes = b""
+    #: The payload of the last DIGEST entry. Empty if there is none.
+    comparison: bytes = b""
     commands_count: int = 0
     is_reset: bool = False
 
@@ -224,6 +226,8 @@ class _LogCheck:
             elif entry.kind is MEMBERSHIP:
                 decode_membership(entry.payload)
                 summary.membership = entry.payload
+            elif entry.kind is DIGEST:
+                summary.comparison = entry.payload
             elif entry.kind is EMPTY and entry.payload:
                 self._add(f"empty entry {entry.index} has {len(entry.payload)} bytes")
         except (CorruptEntry, ProtocolError) as fault:

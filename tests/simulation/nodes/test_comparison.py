@@ -273,3 +273,22 @@ async def test_an_absent_node_is_verified_only_if_it_returns_soon(world: World, 
     result = await next_pass(world, leader)
     assert result.verified == ({leader.id, other.id} if is_long else {1, 2, 3})
     assert not world.logged("data_mismatch")
+
+
+@pytest.mark.slow
+@scenario
+async def test_tools_warn_if_they_use_the_data_of_an_inconsistent_node(world: World) -> None:
+    """Two nodes have no majority, so neither is quarantined."""
+    warning = "failed a consistency check"
+    archive = world.path / "archive"
+    leader, survivor = await world.bootstrap("ab")
+    corrupt(survivor, LAST_ROW)
+    await world.until(lambda: state(survivor).disputed)
+    leader.crash()
+    await world.cli("backup", archive, "--stale", node=survivor)
+    assert world.logged(text=warning)
+    assert warning in (await world.cli("restore", archive, "--data-dir", world.path / "restored")).stderr
+    survivor.kill()
+    recover = ("recover", survivor.data_dir, "--force-new-cluster", "--yes")
+    assert warning in (await world.cli(*recover)).stdout
+    assert warning not in (await world.cli(*recover)).stdout, "the result belongs to the old cluster"
