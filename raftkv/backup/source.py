@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Iterable
 from typing import Any, Final
+from zlib import crc32
 
 import hiredis
 
@@ -15,6 +16,7 @@ from raftkv.admin.connection import (
     Address,
     AdminError,
     ConnectionBroken,
+    ConnectionClosed,
     Login,
     NodeUnavailable,
     Refused,
@@ -29,6 +31,8 @@ from raftkv.server.admin.backup import SourceState
 
 #: Maximum size of a log request. The node serves no other client while it reads the entries.
 _LOG_BYTES: Final = 256 << 10
+#: A node disconnects a client whose replies exceed its buffer limits, so requests shrink down to this size.
+_REQUEST_BYTES_MIN: Final = 1 << 10
 #: Timeouts for a reply and for taking a snapshot. Both allow for a long-running write.
 REPLY_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
@@ -86,11 +90,40 @@ async def read_entries(
     Return None if entry `first` was compacted, or [] if it is not applied yet. The batch has at least two
     entries unless `first` is the last applied one. Raises NodeUnavailable if the request fails.
     """
-    # Both replies come from the same process, so the first entry identifies the timeline of the rest.
+    bytes_max = _LOG_BYTES
+    while True:
+        try:
+            return await _read_batch(client, node, cluster_id, first, bytes_max)
+        except ConnectionClosed:
+            if bytes_max <= _REQUEST_BYTES_MIN:
+                raise
+            bytes_max //= 4
+        except (ProtocolError, TypeError, ValueError) as error:
+            raise NodeUnavailable(str(node), f"sent an invalid log entry: {error}") from None
+
+
+async def _read_batch(
+    client: ClusterClient, node: Address, cluster_id: str, first: int, bytes_max: int
+) -> list[Entry] | None:
+    """Implement `read_entries` with replies of about `bytes_max`. Larger entries are read in parts."""
+
+    async def complete(index: int, size_bytes: int, checksum: int, first_part: bytes) -> Entry:
+        encoded = bytearray(first_part)
+        for offset in range(len(first_part), size_bytes, bytes_max):
+            if not (reply := await call_node(client, node, "LOG", cluster_id, index, bytes_max, offset)):
+                raise NodeUnavailable(str(node), f"no longer has entry {index}")
+            [(_, _, part)] = reply
+            encoded += part
+        if crc32(encoded) != checksum:
+            raise ProtocolError("checksum mismatch")
+        return decode_entry(memoryview(encoded))
+
+    # Both replies come from the same process, so the first entry identifies the timeline of the rest. The
+    # checksums extend this to the parts that are read later.
     head, rest = await client.pipeline(
         node,
-        encode_request("RAFT", "BACKUP", "LOG", cluster_id, first, 0),
-        encode_request("RAFT", "BACKUP", "LOG", cluster_id, first + 1, _LOG_BYTES),
+        encode_request("RAFT", "BACKUP", "LOG", cluster_id, first, bytes_max, 0),
+        encode_request("RAFT", "BACKUP", "LOG", cluster_id, first + 1, bytes_max),
         seconds_max=SHORT_SECONDS_MAX,
     )
     for reply in (head, rest):
@@ -98,10 +131,10 @@ async def read_entries(
             raise NodeUnavailable(str(node), f"returned an error: {reply}")
     if head is None or rest is None:
         return None
-    try:
-        return [decode_entry(each) for each in (head[0], *rest)] if head else []
-    except (ProtocolError, TypeError) as error:
-        raise NodeUnavailable(str(node), f"sent an invalid log entry: {error}") from None
+    return [
+        decode_entry(each) if isinstance(each, bytes) else await complete(index, *each)
+        for index, each in enumerate([*head, *rest] if head else [], first)
+    ]
 
 
 class Download:

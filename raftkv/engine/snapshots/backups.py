@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
+from zlib import crc32
 
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.snapshots.limits import TransferLimits
@@ -71,7 +72,6 @@ class Backups:
             now_ns=clock.now_ns,
             on_end=self._on_end,
         )
-        self.on_tick = self._sender.on_tick
         self._is_making = False
         self._snapshot: Snapshot | None = None
         #: True once the client that last used the backup has disconnected.
@@ -84,6 +84,31 @@ class Backups:
         self._newest_id: bytes | None = None
         #: Unix time at which a client last reported a complete backup, or 0 if none has since startup.
         self.completed_s = 0
+        #: (index, encoded entry, CRC-32) of the log entry that is being read in parts, and when it expires.
+        self._entry: tuple[int, bytes, int] | None = None
+        self._entry_expiry_ns = 0
+
+    def on_tick(self) -> None:
+        """Release the snapshot and the log entry that a client has stopped reading."""
+        self._sender.on_tick()
+        if self._entry is not None and self._clock.now_ns() > self._entry_expiry_ns:
+            self._entry = None
+
+    def read_entry(
+        self, index: int, load: Callable[[], bytes], offset: int, length: int
+    ) -> tuple[int, int, bytes]:
+        """Return the size, the CRC-32 and a part of the committed log entry `index`, which `load` encodes.
+
+        The entry is cached until its last part is read. Loading it for each part would take quadratic time.
+        """
+        if self._entry is None or self._entry[0] != index:
+            encoded = load()
+            self._entry = index, encoded, crc32(encoded)
+        _, encoded, checksum = self._entry
+        self._entry_expiry_ns = self._clock.now_ns() + _LIMITS.abandon_ms * 1_000_000
+        if offset + length >= len(encoded):
+            self._entry = None
+        return len(encoded), checksum, encoded[offset : offset + length]
 
     def begin(self, has_left: Callable[[], bool]) -> Callable[[], Backup | None]:
         """Start creating a backup snapshot. `has_left` returns True once the client has disconnected.

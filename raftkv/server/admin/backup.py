@@ -56,6 +56,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP END id [COMPLETE|DISCARD]      ->  OK
         RAFT BACKUP STATE [cluster]                ->  a `SourceState` as JSON
         RAFT BACKUP LOG cluster first max-bytes    ->  applied entries, or null if `first` is not in the log
+        RAFT BACKUP LOG cluster index bytes offset ->  [[size, checksum, part]] of one applied entry, or null
         RAFT BACKUP HOLD cluster name first [time] ->  OK
         RAFT BACKUP HEALTH cluster name [failure]  ->  OK
         RAFT BACKUP MARK cluster                   ->  the index of a newly appended no-op entry
@@ -77,6 +78,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         (b"state", 3),
         (b"state", 4),
         (b"log", 6),
+        (b"log", 7),
         (b"hold", 6),
         (b"hold", 7),
         (b"health", 5),
@@ -96,7 +98,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
                 else entry_id.index
             )
         if word == b"log":
-            return _read_log(engine, args)
+            return _read_log(engine, backups, args)
         if len(args[4]) > _NAME_BYTES_MAX:
             return Error(f"ERR name must be at most {_NAME_BYTES_MAX} bytes")
         return _hold(engine, args) if word == b"hold" else _note_health(engine, args)
@@ -155,19 +157,30 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
     )
 
 
-def _read_log(engine: Engine, args: list[bytes]) -> Reply:
+def _read_log(engine: Engine, backups: Backups, args: list[bytes]) -> Reply:
     """RAFT BACKUP LOG: return encoded Raft log entries, starting at the requested index.
 
     Return None if that index was compacted away, or if an entry is corrupt.
     Only applied entries are returned, because they are committed and therefore identical on all nodes.
+
+    An entry can be larger than any reply that the client limits allow. If it exceeds `max-bytes`, only its
+    first part is returned, and the client requests the others by offset.
     """
     core = engine.group.core
     first = integer_of(args[4], least=1)
     bytes_max = min(integer_of(args[5], least=0), READ_BYTES_MAX)
+    offset = integer_of(args[6], least=0) if len(args) == 7 else 0
     if first > core.last_applied:
         return []
     try:
-        return [encode_entry(entry) for entry in core.applied_entries(first, bytes_max)]
+        if len(args) == 6:
+            entries = core.applied_entries(first, bytes_max)
+            if len(entries[0].payload) <= bytes_max:
+                return [encode_entry(entry) for entry in entries]
+        part = backups.read_entry(
+            first, lambda: encode_entry(core.applied_entries(first, 0)[0]), offset, bytes_max
+        )
+        return [list(part)]
     except Compacted:
         return None
     except LogCorrupted as corruption:  # the node itself no longer needs this entry

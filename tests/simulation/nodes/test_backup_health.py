@@ -447,3 +447,37 @@ async def test_a_snapshot_is_replaced_if_its_source_is_outvoted(
     await agent.write("after")
     assert await (await restored(world)).call("GET", "k") == b"good"
     assert len(agent.objects("*/timelines/*/snapshots/*")) == 1 + is_source
+
+
+@pytest.mark.parametrize(
+    ("setting", "limit"), [("client-output-buffer-limit", "normal 16kb 0 0"), ("maxmemory-clients", "100kb")]
+)
+@pytest.mark.slow
+@scenario
+async def test_client_limits_do_not_stop_the_backup_of_an_entry(
+    world: World, setting: str, limit: str
+) -> None:
+    agent = await backed_up(world)
+    value = world.random.randbytes(1 << 20)
+    agent.process.pause()
+    for key in ("a", "b"):
+        assert await agent.node.call("SET", key, value) == b"OK"
+    index = agent.node.engine.group.commit_index
+    assert await agent.node.call("CONFIG", "SET", setting, limit) == b"OK"
+    agent.process.resume()
+    await agent.write("new")
+    assert await (await restored(world, "--at", str(index))).call("GET", "b") == value
+
+
+@pytest.mark.slow
+@scenario
+async def test_an_entry_may_take_longer_to_fetch_than_the_request_timeout(world: World) -> None:
+    agent = await backed_up(world)
+    agent.process.pause()
+    for key in ("a", "b"):
+        assert await agent.node.call("SET", key, bytes(3 << 20)) == b"OK"
+    world.network.delay_seconds = (0.5, 0.5)  # 0.5 MB/s
+    agent.process.resume()
+    engine = agent.node.engine
+    goal = engine.group.commit_index
+    await world.until(lambda: engine.retention.holds.archived_index >= goal, seconds=150)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from zlib import crc32
 
 import pytest
 
@@ -234,3 +235,12 @@ def test_pending_read_is_answered_when_the_backup_ends(bench: Bench) -> None:
     bench.backups.end(backup_id)
     with pytest.raises(BackupError, match="no such backup"):
         bench.replied(read)
+
+
+def test_a_log_entry_is_cached_until_its_last_part_or_a_timeout(bench: Bench) -> None:
+    load = iter([b"abcd", b"efgh", b"ijkl"]).__next__
+    parts = [bench.backups.read_entry(7, load, offset, 2)[-1] for offset in (0, 2, 0)]
+    assert parts == [b"ab", b"cd", b"ef"]
+    bench.clock.advance(91_000)
+    bench.backups.on_tick()
+    assert bench.backups.read_entry(7, load, 2, 2) == (4, crc32(b"ijkl"), b"kl")
