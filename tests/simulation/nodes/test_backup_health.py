@@ -19,6 +19,7 @@ from raftkv.backup.archive import stores
 from raftkv.backup.archive.archive import LEASE_MS
 from raftkv.backup.archive.errors import AccessDenied, StoreUnavailable
 from raftkv.backup.archive.timeline import format_time
+from raftkv.server.core.resp.replies import Error
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import archived_index, corrupt_value
 from tests.simulation.nodes.world import World, scenario
@@ -481,3 +482,19 @@ async def test_an_entry_may_take_longer_to_fetch_than_the_request_timeout(world:
     engine = agent.node.engine
     goal = engine.group.commit_index
     await world.until(lambda: engine.retention.holds.archived_index >= goal, seconds=150)
+
+
+@pytest.mark.parametrize("is_lasting", [True, False])
+@pytest.mark.slow
+@scenario
+async def test_snapshots_continue_if_the_log_cannot_be_read(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
+) -> None:
+    """Each one starts a new timeline, so a brief failure must not have this effect."""
+    agent = await backed_up(world, "--snapshot-every=10s")
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.server.admin.backup._read_log", lambda *_: Error("ERR unreadable"))
+        await asyncio.sleep(100 if is_lasting else 20)
+    await agent.write("new")
+    assert len(agent.objects("*/timelines/*")) == (3 if is_lasting else 1)
+    assert await restored_value(world) == b"new"
