@@ -33,11 +33,12 @@ class Pruned:
     faults: list[str] = field(default_factory=list)
 
 
-def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
+def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int, common_ms: int | None = None) -> Pruned:
     """Delete the snapshots and log segments that no restore point within the retention period needs.
 
     `retention_ms` is counted back from the latest restorable entry, or from `now_ms` if that is earlier, so
-    that neither a backup outage nor a single wrong clock makes backups expire early.
+    that neither a backup outage nor a single wrong clock makes backups expire early. `common_ms` is the
+    latest time that all shards can be restored to. It limits the start of that count in the same way.
     Raises ArchiveError if the archive cannot be read or modified.
     """
     pruned = Pruned()
@@ -46,6 +47,8 @@ def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
     if latest is None:
         return pruned
     cutoff_ms = min(latest.windows[-1].last.time_ms, now_ms) - retention_ms
+    if common_ms is not None:
+        cutoff_ms = min(cutoff_ms, common_ms - retention_ms)
     ended = [
         timeline
         for timeline in timelines

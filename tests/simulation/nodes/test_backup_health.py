@@ -498,3 +498,18 @@ async def test_snapshots_continue_if_the_log_cannot_be_read(
     await agent.write("new")
     assert len(agent.objects("*/timelines/*")) == (3 if is_lasting else 1)
     assert await restored_value(world) == b"new"
+
+
+@pytest.mark.slow
+@scenario
+async def test_pruning_keeps_a_common_restore_point_while_a_shard_is_down(world: World) -> None:
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
+    await world.cli("shard", "move", "0-99", "--to", 2, node=first)
+    agent = Agent(world, first, "--snapshot-every=10s", "--retention=10s")
+    await asyncio.sleep(8)
+    oldest = agent.objects("*/timelines/*/snapshots/*")
+    second.crash()
+    await asyncio.sleep(35)
+    await world.cli("backup", "verify", agent.archive)
+    second.start()
+    await world.until(lambda: not any(each.exists() for each in oldest), "pruning resumes", seconds=90)

@@ -86,4 +86,4 @@ def test_failed_pruning_never_prevents_a_backup(
     monkeypatch.setattr(Archiver, "is_snapshot_due", is_snapshot_due)
     job = Job(seeds=SEEDS, login=Login(), is_following=is_following, retention_ms=1)
     with pytest.raises(failure) if is_retried else nullcontext():
-        asyncio.run(archiver_of(Archive(str(tmp_path)), job).prune())
+        asyncio.run(archiver_of(Archive(str(tmp_path)), job).prune(None))
