@@ -22,6 +22,7 @@ from raftkv.admin.connection import (
     Refused,
     encode_request,
 )
+from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.state.manifest import Manifest
@@ -150,6 +151,7 @@ class Download:
         self._loop = asyncio.get_running_loop()
         self._backup_id = b""
         self._is_closed = False
+        self._request_bytes_max = READ_BYTES_MAX
 
     def close(self) -> None:
         self._is_closed = True
@@ -194,6 +196,17 @@ class Download:
         while not self._bucket.is_open(time.monotonic_ns()):
             await asyncio.sleep(_PAUSE_SECONDS)
         self._bucket.take(length)
+        data = bytearray()
+        while part_bytes := min(length - len(data), self._request_bytes_max):
+            try:
+                data += await self._read_part(name, offset + len(data), part_bytes)
+            except ConnectionClosed:
+                if part_bytes <= _REQUEST_BYTES_MIN:
+                    raise
+                self._request_bytes_max = part_bytes // 4
+        return bytes(data)
+
+    async def _read_part(self, name: str, offset: int, length: int) -> bytes:
         try:
             data = await self._ask("READ", self._backup_id, name, offset, length)
         except ConnectionBroken:  # the snapshot outlives a connection

@@ -455,7 +455,7 @@ async def test_a_snapshot_is_replaced_if_its_source_is_outvoted(
 )
 @pytest.mark.slow
 @scenario
-async def test_client_limits_do_not_stop_the_backup_of_an_entry(
+async def test_client_limits_do_not_stop_the_backup_of_a_large_value(
     world: World, setting: str, limit: str
 ) -> None:
     agent = await backed_up(world)
@@ -468,6 +468,7 @@ async def test_client_limits_do_not_stop_the_backup_of_an_entry(
     agent.process.resume()
     await agent.write("new")
     assert await (await restored(world, "--at", str(index))).call("GET", "b") == value
+    await world.cli("backup", world.path / "snapshot", node=agent.node)
 
 
 @pytest.mark.slow
