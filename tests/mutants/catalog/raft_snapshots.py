@@ -130,4 +130,11 @@ MUTANTS = (
         killed_by=scenario("snapshots", "test_compaction_keeps_entries_that_are_not_flushed"),
         failure=violation("AppliedWithinLog"),
     ),
+    # Votes count only in the membership in which they were requested.
+    Mutant(
+        "votes_outlive_the_installation",
+        edited(snapshot.restore, "election.step_down(state, NOBODY)", "pass"),
+        killed_by="unit/raft/test_snapshot.py::test_votes_from_before_a_snapshot_do_not_count[candidate]",
+        failure="assert <Role.LEADER",
+    ),
 )

@@ -29,11 +29,13 @@ from tests.unit.raft.nodes import (
     Node,
     acknowledge,
     append_reply,
+    candidate,
     entries_of,
     follower,
     leader,
     new_leader,
     rejection,
+    vote_reply,
     vote_request,
 )
 
@@ -245,6 +247,22 @@ def test_a_snapshot_replaces_a_log_that_contradicts_it() -> None:
     node = follower([1, 1, 1, 1, 1], term=2)
     assert node.core.restore(EntryId(2, 3), MEMBERS)
     assert node.core.last_index == 3
+
+
+@pytest.mark.parametrize("waited_ms", [0, TIMEOUT_MS], ids=["candidate", "pre-candidate"])
+def test_votes_from_before_a_snapshot_do_not_count(waited_ms: int) -> None:
+    """Node 2 has won the term with nodes 3 and 5, and then removed them."""
+    node = candidate([1], voters=(1, 2, 3, 4, 5))
+    node.step(vote_reply(2, 4))
+    node.tick_after(waited_ms)
+    assert node.core.restore(EntryId(2, 9), Membership((1, 2, 4), newest_id=5))
+    node.settle()
+    node.step(vote_reply(2, 2, is_granted=False))
+    assert node.core.role is FOLLOWER
+
+    node.tick_after(TIMEOUT_MS)
+    node.step(vote_reply(2, 4))
+    assert node.core.role is not LEADER
 
 
 def test_a_snapshot_retains_later_entries() -> None:
