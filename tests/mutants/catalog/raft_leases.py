@@ -185,4 +185,11 @@ MUTANTS = (
         killed_by=scenario("disturbances", "test_a_leader_that_stays_busy_is_replaced"),
         failure=violation("liveness"),
     ),
+    # A sole voter skips the quiet start, so no other node may rely on it for a lease.
+    Mutant(
+        "removed_leader_takes_a_lease",
+        edited(read_index._lease_ns, "state.node_id not in state.membership.voter_ids", "False"),
+        killed_by="unit/raft/test_leaving.py::test_a_leader_that_is_not_a_voter_reads_without_a_lease",
+        failure="assert not True",
+    ),
 )

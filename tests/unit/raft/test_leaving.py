@@ -16,6 +16,7 @@ from raftkv.raft.types import (
     ProposalDropped,
     ReadIndexReply,
     ReadIndexRequest,
+    ReadState,
     TimeoutNow,
     TransferRequest,
 )
@@ -28,7 +29,9 @@ from tests.unit.raft.nodes import (
     brought,
     follower,
     leader,
+    membership_entry,
     pre_vote_reply,
+    vote_reply,
     with_learner,
 )
 
@@ -211,6 +214,26 @@ def test_a_voter_whose_removal_may_not_be_committed_may_campaign(commit: int, ro
     node.settle()
     node.tick_after(TIMEOUT_MS)
     assert node.core.role is role
+
+
+def test_a_leader_that_is_not_a_voter_reads_without_a_lease() -> None:
+    """Node 2 is the sole voter, so it would elect itself immediately after a restart."""
+    node = Node([1], voters=(1, 2), entries=[membership_entry(1, 2, Membership((2,), newest_id=2))])
+    node.tick_after(TIMEOUT_MS)
+    node.step(pre_vote_reply(2, 2))
+    node.settle()
+    node.step(vote_reply(2, 2))
+    node.core.propose(b"x")  # node 2 stays behind, because a TimeoutNow would end the lease too
+    node.settle()
+    node.step(append_reply(node, 2, 3))
+    node.settle()
+    assert node.core.is_serving
+    assert not node.lease_is_valid()
+
+    node.read(7)
+    node.settle()
+    node.step(HeartbeatReply(2, 2, 1, 2))
+    assert node.take().read_states == [ReadState(7, 3)]
 
 
 def test_votes_from_a_removed_node_do_not_count() -> None:
