@@ -197,6 +197,13 @@ def test_a_node_is_removed_once_its_removal_is_committed() -> None:
     assert node.core.is_removed
 
 
+def test_a_removed_node_that_was_made_the_sole_voter_is_not_removed() -> None:
+    """`raftkv recover` appends this membership, which is not committed until the node has elected itself."""
+    recovery = membership_entry(2, 2, Membership((1,), newest_id=3))
+    node = Node([1], applied=1, membership=Membership((2, 3), newest_id=3), entries=[recovery])
+    assert not node.core.is_removed
+
+
 def test_a_node_that_joins_is_not_removed() -> None:
     """RaftCore.is_removed: the node has no membership yet."""
     node = Node(voters=())
