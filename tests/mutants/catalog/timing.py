@@ -12,7 +12,7 @@ from raftkv.engine.group.ticker import NEVER_NS, Ticker
 from raftkv.raft import liveness
 from raftkv.server.core.clients.waiting import BlockingCommands
 from raftkv.server.core.executor.executor import Executor
-from tests.mutants.mutant import Mutant, replaced, returning
+from tests.mutants.mutant import Mutant, edited, replaced, returning
 
 _CLOCK = "unit/engine/group/test_clock.py"
 _TICKER = "unit/engine/group/test_ticker.py"
@@ -93,5 +93,11 @@ MUTANTS = (
         returning(RemovalBudget, "on_written", None),
         killed_by=f"{_REMOVAL}::test_removal_keeps_up_with_any_rate_of_writes",
         failure=r"AssertionError: assert \d{4} <= ",
+    ),
+    Mutant(
+        "reading_the_time_discards_the_time_of_the_leader",
+        edited(LogClock.now_ms, "_leader_offset_ns = self._offset_ns", "_leader_offset_ns = None"),
+        killed_by=f"{_CLOCK}::test_applying_an_old_entry_does_not_set_a_new_leaders_time_back[True]",
+        failure="assert .* == ",
     ),
 )
