@@ -24,7 +24,7 @@ def address_book_of(membership: Membership) -> tuple[AddressBook, list[Membershi
     """Return the address book of node 1, and the list whose last element is the current membership."""
     in_force = [membership]
     return AddressBook(
-        ServerConfig(node_id=1, members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1]
+        ServerConfig(node_id=1, members=(ONE, TWO, THREE), port=7001), lambda: in_force[-1:]
     ), in_force
 
 

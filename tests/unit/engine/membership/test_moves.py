@@ -8,7 +8,8 @@ import pytest
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.membership.address_book import decode_address, encode_address
 from raftkv.engine.membership.moves import Moved, MovedReply
-from raftkv.engine.transport.handshake import decode_struct
+from raftkv.engine.transport.handshake import URGENT, Endpoint, Hello, decode_struct
+from raftkv.raft.membership import AddMember, MoveMembers, RemoveMember
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
 
@@ -17,6 +18,17 @@ def cluster_with_addresses() -> Cluster:
     """Return three nodes with their addresses in the log. The first one is the leader."""
     cluster = three_nodes()
     cluster.tell_addresses()
+    return cluster
+
+
+def cluster_with_learner() -> Cluster:
+    """Return three voters and learner 4."""
+    cluster = cluster_with_addresses()
+    cluster.add_joining_node(7004)
+    client = cluster[1].connect()
+    client.send("RAFT ADD LEARNER 127.0.0.1 7004")
+    cluster.run_until(client.replies)
+    cluster.run(200)
     return cluster
 
 
@@ -238,3 +250,39 @@ def test_an_invalid_report_is_rejected() -> None:
     assert cluster[1].ask(f"RAFT REMOVE {joined}") in ([], [joined], [b"OK"])
     cluster.run(500)
     assert report(cluster, 1, moved).is_removed
+
+
+@pytest.mark.parametrize("change", ["removal", "move"])
+def test_an_uncommitted_change_does_not_cut_off_a_member(change: str) -> None:
+    """Node 4 is not in `members`, so only the log has its address."""
+    cluster = cluster_with_learner()
+    cluster.isolate(1)
+    move = MoveMembers(((4, encode_address(Member(4, "127.0.0.1", 7009), b"")),))
+    cluster[1].group.change_membership(RemoveMember(4) if change == "removal" else move)
+    cluster.settle()
+    node = cluster.restart(1)
+    cluster.heal()
+    cluster.greet()
+    assert node.accepts(cluster[4])
+    assert cluster.reaches(1, 4)
+
+
+def test_a_follower_stops_dialing_a_member_once_its_removal_is_committed() -> None:
+    cluster = cluster_with_learner()
+    cluster[1].group.change_membership(RemoveMember(4))
+    cluster.run(200)
+    assert sorted(cluster[2].links.peers) == [1, 3]
+    assert not cluster[2].accepts(cluster[4])
+
+
+@pytest.mark.parametrize(("host", "is_accepted"), [("127.0.0.1", True), ("clone", False)])
+def test_an_uncommitted_id_may_belong_to_another_node(host: str, is_accepted: bool) -> None:
+    """That node was admitted by members on `host`."""
+    cluster = cluster_with_addresses()
+    cluster.isolate(1)
+    address = encode_address(Member(4, "127.0.0.1", 7004), b"")
+    cluster[1].group.change_membership(AddMember(address, is_staged=False))
+    cluster.run_seconds(4)
+    origin = ((2, (host, 17002)), (3, (host, 17003)), (4, (host, 17005)))
+    hello = Hello(URGENT, Endpoint(4, CLUSTER_ID, bytes(8)), 1, (host, 17005), origin=origin)
+    assert (cluster[1].engine.peers.check_peer(hello) is None) is is_accepted
