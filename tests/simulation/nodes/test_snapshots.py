@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
@@ -61,3 +63,19 @@ async def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(world:
     for name in ("SLOTS", "SHARDS", "NODES", "INFO"):
         assert "try another node" in str(await wiped.call("CLUSTER", name, port=CLUSTER_PORT))
     await until_status_says(world, wiped, "is waiting for its initial sync")
+
+
+@pytest.mark.release
+@scenario
+async def test_a_follower_counts_for_quorum_although_its_snapshot_reply_was_lost(world: World) -> None:
+    """The cluster is idle, so the leader has no newer snapshot to offer."""
+    leader, other, absent = await leave_one_behind(world)
+    absent.start()
+    await world.event(text="received snapshot", on=absent)
+    world.isolate(absent)
+    await asyncio.sleep(35)  # the leader abandons the transfer
+    world.network.reset(absent)
+    world.heal()
+    await asyncio.sleep(5)
+    other.crash()
+    await world.write(leader)

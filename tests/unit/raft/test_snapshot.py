@@ -148,7 +148,22 @@ def test_a_failed_snapshot_is_requested_again() -> None:
     node = leader_without(3)
     node.settle()
     node.core.snapshot_ended(3, 0)
+    assert node.take().snapshots_wanted == []
+    node.step(rejection(node, 3, 2, conflict_index=1, conflict_term=0))
     assert node.take().snapshots_wanted == [3]
+
+
+@pytest.mark.parametrize("first_index", [3, 7])
+def test_a_follower_that_declines_a_snapshot_is_probed(first_index: int) -> None:
+    """It already has the snapshot, but its replies were lost."""
+    node = leader_without(first_index)
+    node.settle()
+    node.core.snapshot_ended(3, 0)
+    (msg,) = node.settled_messages()
+    assert isinstance(msg, AppendEntries)
+    assert (msg.to, msg.prev_log_index) == (3, first_index - 1)
+    node.step(append_reply(node, 3, 6))
+    assert state_of(node, 3) == ("replicate", 7)
 
 
 def test_a_snapshot_that_is_too_old_by_now_is_followed_by_another() -> None:
@@ -156,6 +171,8 @@ def test_a_snapshot_that_is_too_old_by_now_is_followed_by_another() -> None:
     node = leader_without(5)
     node.settle()
     node.core.snapshot_ended(3, 2)
+    assert node.take().snapshots_wanted == []
+    node.step(rejection(node, 3, 4, conflict_index=3, conflict_term=0))
     assert node.take().snapshots_wanted == [3]
 
 
