@@ -17,6 +17,7 @@ from tests.support.driven.cluster import (
     Node,
     single_node,
     three_nodes,
+    with_learners,
 )
 
 
@@ -197,6 +198,21 @@ def test_forget_is_by_name_and_may_be_repeated() -> None:
     assert ask(cluster[1], f"CLUSTER FORGET {name_of(3)}") == b"OK"
     assert ask(cluster[2], f"CLUSTER FORGET {name_of(3)}") == b"OK"
     assert ask(cluster[1], "CLUSTER FORGET nosuch") == "ERR Unknown node nosuch"
+
+
+def test_a_repeated_removal_is_not_confirmed_until_it_is_committed() -> None:
+    """`raftkv member remove` treats REMOVED as a success."""
+    cluster = with_learners()
+    cluster[1].disk.is_slow = True
+    begin(cluster[1], "RAFT REMOVE 4")
+    assert ask(cluster[1], "RAFT REMOVE 4") == "TRYAGAIN another membership change is in progress"
+    clients = [begin(cluster[node_id], f"CLUSTER FORGET {name_of(4)}") for node_id in (1, 2)]
+    cluster.run(50)
+    assert [client.replies() for client in clients] == [[], []]
+
+    cluster[1].disk.is_slow = False
+    assert [reply_of(cluster, client) for client in clients] == [b"OK", b"OK"]
+    assert ask(cluster[1], "RAFT REMOVE 4") == "REMOVED node 4 was removed from the cluster"
 
 
 def test_the_last_voter_stays() -> None:
