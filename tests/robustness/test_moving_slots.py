@@ -17,6 +17,7 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_cut_off(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 300)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES_MAX", 400)
     random = Random(seed)
     shards = Shards(3, seed=seed, move_share_percent=50)
     nodes = [node for cluster in shards.clusters for node in cluster.nodes.values()]

@@ -245,7 +245,11 @@ MUTANTS = (
     ),
     _mutant(
         "trimmed_entries_are_skipped",
-        edited(chunks.make_chunk, "return Chunk(move, start, None)", "index = stored.index"),
+        edited(
+            chunks.make_chunk,
+            "return Chunk(move, start, None)",
+            "changed_keys = [None] * (stored.index - position.index)",
+        ),
         "test_the_copy_restarts_if_the_log_was_trimmed",
     ),
     _mutant(
@@ -329,5 +333,12 @@ MUTANTS = (
         "release_does_not_notify_watchers",
         returning(KeyListeners, "notify_moved", None),
         "test_a_release_breaks_a_watch_even_if_the_slot_returns",
+    ),
+    Mutant(
+        "slots_are_released_with_a_backlog",
+        returning(migrator, "is_complete", True),
+        killed_by="unit/server/sharding/test_hot_slots.py"
+        "::test_a_burst_of_writes_is_sent_before_the_release_and_cancels_nothing",
+        failure="AssertionError",
     ),
 )

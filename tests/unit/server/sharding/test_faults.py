@@ -67,6 +67,7 @@ def test_values_of_every_type_that_change_during_a_migration_equal_twins_that_st
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 12_000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES_MAX", 24_000)
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
     owner = 1
@@ -149,7 +150,7 @@ def test_a_migration_keeps_up_with_heavy_writes_to_other_slots() -> None:
 def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(migrator, "_CATCH_UP_CHUNKS_MAX", 1)
+    monkeypatch.setattr(migrator, "_EXCESS_CHUNKS_MAX", 1)
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "MSET {t}0 1 {t}1 1")
