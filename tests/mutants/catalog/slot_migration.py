@@ -181,7 +181,7 @@ MUTANTS = (
     ),
     _mutant(
         "finished_migration_accepts_chunks",
-        returning(migration, "is_done", False),
+        edited(migration.apply_chunk, "is_done(table, move)", "common(move.slots, owned_slots(keyspace))"),
         "test_the_chunks_of_a_finished_migration_are_ignored",
     ),
     _mutant(
@@ -290,19 +290,19 @@ MUTANTS = (
         "test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock",
     ),
     _mutant(
-        "source_does_not_raise_its_log_time",
-        replaced(migrator, "_RAISE_MS_MAX", 0),
+        "source_does_not_wait_for_the_arrival_time",
+        replaced(migration, "_CLOCK_WAIT_MS_MAX", 0),
         "test_the_source_finishes_after_the_slots_have_arrived_by_log_time",
     ),
     _mutant(
         "finish_ignores_the_arrival_time",
-        edited(migration.finish, "keyspace.now_ms <= arrived_ms", "False"),
-        "test_a_leader_that_has_not_raised_its_time_does_not_finish",
+        edited(migration.finish, "clock_wait_ms(keyspace.now_ms, arrived_ms)", "False"),
+        "test_a_leader_that_is_behind_the_arrival_time_does_not_finish",
     ),
     _mutant(
-        "source_raises_its_log_time_without_limit",
-        replaced(migrator, "_RAISE_MS_MAX", 1 << 60),
-        "test_a_target_with_a_wrong_clock_expires_no_keys_of_the_source",
+        "shard_waits_for_a_wrong_clock_without_limit",
+        replaced(migration, "_CLOCK_WAIT_MS_MAX", 1 << 60),
+        "test_a_migration_does_not_advance_the_time_of_either_shard",
     ),
     _mutant(
         "incoming_keys_expire",

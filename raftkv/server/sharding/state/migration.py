@@ -59,6 +59,8 @@ from raftkv.server.sharding.state.table import (
 
 #: How many ended migrations a slot table retains.
 _ENDED_MAX: Final = 16
+#: A shard does not wait for another shard's time if that is further ahead than this.
+_CLOCK_WAIT_MS_MAX: Final = 10_000
 
 INIT_OF_REPLACEMENT: Final = Error(
     "ERR other shards expect a different Raft group as shard 1 at these addresses; run `raftkv shard repair`"
@@ -405,7 +407,7 @@ def finish(keyspace: Keyspace, table: SlotTable, move: Move, arrived_ms: int) ->
     2. The source finishes at 10:00:00, and purges the rows.
     3. Both shards are restored to 10:00:01, when neither had all rows.
     """
-    if keyspace.now_ms <= arrived_ms:
+    if clock_wait_ms(keyspace.now_ms, arrived_ms):
         return try_again("this shard's clock is behind the target shard's clock")
     if table.outgoing is not None and table.outgoing.move == move and table.outgoing.is_released:
         write_table(keyspace, _ended(table.with_claim(move, move.target), Ended(move, "")))
@@ -432,7 +434,7 @@ def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
     if table.incoming != move and _is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
-    is_too_early = chunk.is_last and keyspace.now_ms <= chunk.time_ms  # an expired key would reappear
+    is_too_early = chunk.is_last and clock_wait_ms(keyspace.now_ms, chunk.time_ms) > 0
     if chunk.start != position or is_too_early:
         return Receipt("copying", position)
     if chunk.end is None:
@@ -481,6 +483,16 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 # -- both ---------------------------------------------------------------------------------------
+
+
+def clock_wait_ms(own_ms: int, other_ms: int) -> int:
+    """Return how long a shard at the time `own_ms` must wait to pass the other shard's time `other_ms`.
+
+    A shard never jumps to that time, because the keys of all its slots would expire early. Return 0 if the
+    gap is too large to wait for, since a wrong clock must not keep slots unavailable.
+    """
+    gap_ms = other_ms - own_ms
+    return gap_ms + 1 if 0 <= gap_ms <= _CLOCK_WAIT_MS_MAX else 0
 
 
 def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> None:
