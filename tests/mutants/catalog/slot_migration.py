@@ -341,4 +341,11 @@ MUTANTS = (
         "::test_a_burst_of_writes_is_sent_before_the_release_and_cancels_nothing",
         failure="AssertionError",
     ),
+    Mutant(
+        "source_ignores_the_memory_of_the_target",
+        returning(migrator, "_memory_error", ""),
+        killed_by="unit/server/sharding/test_faults.py"
+        "::test_a_value_is_not_sent_to_a_shard_with_too_little_memory_for_it",
+        failure="AssertionError",
+    ),
 )

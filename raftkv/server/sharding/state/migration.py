@@ -441,7 +441,7 @@ def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
         write_table(keyspace, replace(table, incoming=None))
         return Receipt("copying")
 
-    # Chunks are already bounded in size, and rejecting one would leave released slots without an owner.
+    # The source has checked the size, and rejecting a chunk would leave released slots without an owner.
     keyspace.rows.size_bytes_max = sys.maxsize
     physical_db = keyspace.database_map.of(0)
     for short_key, row in chunk.rows.items():

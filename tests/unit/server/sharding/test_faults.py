@@ -250,6 +250,21 @@ def test_large_values_beyond_maxmemory_are_rejected_before_they_are_sent() -> No
     assert shards[2][1].rows.written_bytes < 600_000
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
+def test_a_value_is_not_sent_to_a_shard_with_too_little_memory_for_it(node_id: int) -> None:
+    shards = Shards(memory=2 << 30)
+    assert shards.ask(1, [b"SET", b"t", bytes(7 << 20)]) == [b"OK"]
+    shards[2][node_id].set(memory=256 << 20)
+    shards.run(2500)
+    shards.start_move("t", 1, 2)
+    assert shards.end_move(1).startswith(f"node {node_id} of shard 2 is too small: it has 256 MB of memory")
+    assert shards[2][1].rows.written_bytes < 1 << 20
+    largest = bytes(shards[2][node_id].settings.config.proto_max_bulk_len)
+    assert shards.ask(1, [b"SET", b"t", largest]) == [b"OK"]
+    shards.move("t", 1, 2)
+
+
 def test_a_collection_that_just_fits_below_maxmemory_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 30_000)
     shards = Shards(nodes_count=1)
