@@ -203,7 +203,7 @@ MUTANTS = (
         "slot_returns_during_its_outgoing_migration",
         wrapped(
             migration,
-            "_is_busy",
+            "is_busy",
             lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
         ),
         "test_an_empty_slot_that_returns_before_its_migration_is_finished_keeps_its_epoch",

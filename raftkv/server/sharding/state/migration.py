@@ -431,7 +431,7 @@ def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
     move = chunk.move
     if is_done(table, move):
         return Receipt("done", time_ms=keyspace.now_ms)
-    if table.incoming != move and _is_busy(keyspace, table, move):
+    if table.incoming != move and is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
     is_too_early = chunk.is_last and clock_wait_ms(keyspace.now_ms, chunk.time_ms) > 0
@@ -465,7 +465,7 @@ def is_done(table: SlotTable, move: Move) -> bool:
     return table.epoch_of(move.slots) >= move.epoch
 
 
-def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
+def is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
     """True if this shard cannot start receiving the slot migration `move` yet.
 
     This is the case while it is receiving another migration, has yet to delete old data in the same slots, or

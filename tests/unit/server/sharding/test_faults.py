@@ -202,6 +202,49 @@ def test_a_source_with_a_full_disk_does_not_keep_other_migrations_from_its_targe
     assert shards.ask(2, "GET t") == [b"1"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_other_released", [False, True])
+def test_a_released_migration_displaces_only_one_that_is_not_released(
+    is_other_released: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
+    shards = Shards(3, nodes_count=1)
+    shards.move("u", 1, 3)
+    shards.ask(1, "SET t 1")
+    shards.ask(3, "MSET {u}0 1 {u}1 1 {u}2 1")
+    gate = Gate(shards, 1)
+    other_gate = Gate(shards, 3)
+
+    def release_and_lose_copy(source_gate: Gate) -> None:
+        source_gate.let_pass(holds_last=True)
+        assert shards.ask(2, "FLUSHALL") == [b"OK"]
+
+    shards.start_move("t", 1, 2)
+    release_and_lose_copy(gate)
+    shards.start_move("u", 3, 2)
+    if is_other_released:
+        release_and_lose_copy(other_gate)
+    other_gate.let_pass(2)
+    gate.let_pass()
+    shards.run(200)
+    assert shards.owns(2, "t") != is_other_released
+    shards.assert_clean()
+    assert shards.ask(2, "GET t", "EXISTS {u}0 {u}1 {u}2") == [b"1", 3]
+
+
+def test_a_repeated_last_chunk_displaces_no_migration() -> None:
+    shards = Shards(nodes_count=1)
+    gate = Gate(shards, 1)
+    gate.let_pass()
+    shards.move("t", 1, 2)
+    last = gate.passed[-1]
+    gate.let_pass(holds_last=True)
+    shards.start_move("u", 1, 2)
+    shards.run_until(lambda: shards.table(2).incoming)
+    shards.replay(last)
+    assert shards.table(2).incoming is not None
+
+
 @pytest.mark.parametrize(
     ("policy", "size_bytes", "is_taken"),
     [("allkeys-lru", 500, True), ("allkeys-lru", 2000, False), ("volatile-lru", 500, False)],
