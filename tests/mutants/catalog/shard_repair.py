@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.sharding.shards import Shards as NodeShards
 from raftkv.server.sharding.state import migration, repair
 from raftkv.server.sharding.state.map import SlotMap
@@ -96,11 +95,6 @@ MUTANTS = (
     _mutant(
         "empty_first_shard_gets_no_users",
         edited(repair.settle, "step.shared is not None", "False"),
-        "test_an_empty_shard_1_gets_the_users_and_the_list_of_the_others",
-    ),
-    _mutant(
-        "empty_first_shard_reuses_versions",
-        returning(Keyspace, "continue_after", None),
         "test_an_empty_shard_1_gets_the_users_and_the_list_of_the_others",
     ),
     _mutant(

@@ -106,4 +106,16 @@ MUTANTS = (
         edited(users._next_acl_version, "keyspace.now_ms", "0"),
         "test_a_restored_shard_1_reuses_no_acl_version",
     ),
+    _mutant(
+        "version_goes_back_with_the_clock",
+        edited(users.raise_config_version, "previous + 1", "0"),
+        "test_a_change_reaches_all_shards_if_the_last_version_is_ahead_of_the_clock",
+    ),
+    Mutant(
+        "version_goes_back_with_the_volumes",
+        edited(users.raise_config_version, "keyspace.now_ms", "0"),
+        killed_by="unit/server/sharding/test_proofs.py"
+        "::test_a_change_reaches_all_shards_after_an_undetected_rollback_of_shard_1",
+        failure="AssertionError",
+    ),
 )

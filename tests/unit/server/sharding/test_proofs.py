@@ -394,3 +394,18 @@ def test_a_new_cluster_that_was_taken_for_a_duplicate_is_repaired_alone_without_
     take_steps(shards)
     show(shards, 1, foreign_table, is_first_down=True)
     assert shards.ask(1, "GET t") == [b"kept"]
+
+
+@pytest.mark.parametrize(
+    ("change", "query"),
+    [("ACL DELUSER eve", "ACL USERS"), ("CONFIG SET maxmemory 2gb", "CONFIG GET maxmemory")],
+)
+def test_a_change_reaches_all_shards_after_an_undetected_rollback_of_shard_1(change: str, query: str) -> None:
+    shards = Shards(nodes_count=1)
+    shards.ask(1, "ACL SETUSER eve")
+    volumes = copy_volumes(shards, 1)
+    for number in range(5):
+        shards.ask(1, f"ACL SETUSER lost{number}")
+    revert(shards, 1, volumes)
+    assert shards.ask(1, change) in ([1], [b"OK"])
+    assert shards.ask(2, query) == shards.ask(1, query)

@@ -444,3 +444,15 @@ def test_a_shard_that_is_short_of_disk_space_still_copies_the_users() -> None:
     proposer.limit_to_space = lambda **_: None
     assert ask(shards, shards.leader(1), "ACL SETUSER app on") == [b"OK"]
     assert b"app" in shards.leader(2).server.users.by_name
+
+
+def test_a_change_reaches_all_shards_if_the_last_version_is_ahead_of_the_clock() -> None:
+    shards = Shards(nodes_count=1)
+    shards[1][1].clock.wall_offset_ms += 3_600_000
+    shards.run(20)
+    shards.ask(1, "ACL SETUSER eve")
+    shards[1][1].clock.wall_offset_ms -= 3_600_000
+    shards.ask(1, "RAFT CLOCK RESET")
+    assert shards[1][1].group.log_clock.lead_ms() == 0
+    assert shards.ask(1, "ACL DELUSER eve") == [1]
+    assert shards.ask(2, "ACL USERS") == [[b"default"]]
