@@ -105,7 +105,7 @@ class Reports(Struct, array_like=True, tag=True):
     The first response to a node also includes the cached reports of all other shards.
     """
 
-    #: The version of the report `own`. Both are None if the responding node has no leader or no slot table.
+    #: The version of the report `own`. Both are None if the node lags, or has no leader or no slot table.
     stamp: Stamp | None
     own: ShardReport | None
     others: list[ShardReport]

@@ -216,6 +216,8 @@ class SettingsSync:
         is_first_shard = self._map.own_number == FIRST_SHARD
         if not is_first_shard or version is None or self._map.shard_list.find(request.shard) is None:
             respond(RequestFailed("this shard is not in the node's shard list yet"))
+        elif not self._group.applier.is_state_readable:
+            respond(RequestFailed("the node's state is incomplete or may be corrupt"))
         else:
             respond(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 

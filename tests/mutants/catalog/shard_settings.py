@@ -9,6 +9,7 @@ from raftkv.server.core.clients.listener import Clients
 from raftkv.server.core.clients.lookup import Lookup
 from raftkv.server.core.clients.tasks import Task
 from raftkv.server.sharding import receiver
+from raftkv.server.sharding.reports import ReportExchange
 from raftkv.server.sharding.settings_sync import SettingsSync
 from raftkv.server.sharding.state import shared
 from raftkv.server.sharding.state.table import SharedVersion
@@ -117,5 +118,10 @@ MUTANTS = (
         killed_by="unit/server/sharding/test_proofs.py"
         "::test_a_change_reaches_all_shards_after_an_undetected_rollback_of_shard_1",
         failure="AssertionError",
+    ),
+    _mutant(
+        "stuck_follower_reports_for_its_shard",
+        edited(ReportExchange._stamp, " or not group.is_current", ""),
+        "test_changes_reach_a_shard_that_polled_a_stuck_follower",
     ),
 )

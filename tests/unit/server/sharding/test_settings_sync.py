@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftkv.server.core.keyspace import layout
 from raftkv.server.sharding import migrator
-from raftkv.server.sharding.messages import Change, CopyRequest
+from raftkv.server.sharding.messages import Change, CopyRequest, RequestFailed
 from raftkv.server.sharding.state.repair import Fence
 from raftkv.server.sharding.state.shared import STORE_COPY, SharedCopy, make_copy
 from raftkv.server.sharding.state.table import ShardList, SharedVersion
@@ -444,6 +444,71 @@ def test_a_shard_that_is_short_of_disk_space_still_copies_the_users() -> None:
     proposer.limit_to_space = lambda **_: None
     assert ask(shards, shards.leader(1), "ACL SETUSER app on") == [b"OK"]
     assert b"app" in shards.leader(2).server.users.by_name
+
+
+def polled_node(shards: Shards) -> Node:
+    """Return the node of shard 1 that the leader of shard 2 polls."""
+    reports = shards.leader(2).server.shards._reports
+    shards.run_until(lambda: reports.address_of(1))
+    _, port = reports.address_of(1)
+    return shards[1][port % 100]
+
+
+def run_seconds(shards: Shards, count: int) -> None:
+    for _ in range(count):
+        for node in nodes_of(shards):
+            node.on_second()
+        shards.run(1000)
+
+
+def with_polled_follower() -> tuple[Shards, Node]:
+    shards = Shards(**QUICK)
+    polled = polled_node(shards)
+    if polled.group.is_leader:
+        ask(shards, shards[1][2], "CLUSTER FAILOVER")
+        shards.run(500)
+        polled = polled_node(shards)
+    assert not polled.group.is_leader
+    return shards, polled
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["stalled", "quarantined", "both followers stalled"])
+def test_changes_reach_a_shard_that_polled_a_stuck_follower(fault: str) -> None:
+    shards, polled = with_polled_follower()
+    if fault == "quarantined":
+        polled.group.applier.set_quarantined(True)
+        polled.group.reads.set_quarantined(True)
+    else:
+        followers = [node for node in shards[1].nodes.values() if not node.group.is_leader]
+        for node in [polled] if fault == "stalled" else followers:
+            node.rows.is_stalled = True
+    shards.ask(1, "SET key 1")
+    run_seconds(shards, 3)
+    assert shards.ask(1, "ACL SETUSER eve") == [b"OK"]
+    assert shards.ask(2, "ACL DELUSER eve") == [1]
+    assert polled_node(shards) is not polled
+
+
+@pytest.mark.slow
+def test_a_follower_that_lags_briefly_keeps_its_pollers_and_clients() -> None:
+    shards, polled = with_polled_follower()
+    client = polled.connect()
+    polled.rows.is_stalled = True
+    shards.ask(1, "SET key 1")
+    run_seconds(shards, 1)
+    polled.rows.is_stalled = False
+    run_seconds(shards, 3)
+    assert polled_node(shards) is polled
+    assert client.ask("PING") == [b"PONG"]
+
+
+def test_a_quarantined_node_sends_no_users_to_another_shard() -> None:
+    node = Shards(nodes_count=1)[1][1]
+    node.group.applier.set_quarantined(True)
+    responses: list[object] = []
+    node.server.shards.settings_sync.on_copy_request(CopyRequest(2, is_first=False), responses.append)
+    assert responses == [RequestFailed("the node's state is incomplete or may be corrupt")]
 
 
 def test_a_change_reaches_all_shards_if_the_last_version_is_ahead_of_the_clock() -> None:
