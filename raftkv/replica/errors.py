@@ -60,7 +60,8 @@ class LockLost(ReplicaError):
 
 RESULT: Final = b"="
 _REFUSAL: Final = b"!"
-_KINDS: Final = {b"?": CommandFailed, b"-": NotDone, b"~": OutcomeUnknown}
+FAILURE: Final = b"?"
+_KINDS: Final = {FAILURE: CommandFailed, b"-": NotDone, b"~": OutcomeUnknown}
 #: Reply types that make a client fail over. Stopped reaches clients as OutcomeUnknown.
 TRY_ANOTHER_REPLICA: Final = (b"-", b"~")
 

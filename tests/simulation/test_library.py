@@ -7,7 +7,7 @@ import itertools
 import logging
 import random
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -15,11 +15,17 @@ import pytest
 from raftkv.engine.storage.space import DiskSpace
 from raftkv.replica import (
     ByteReplica,
+    Client,
+    CommandFailed,
     LockLost,
     Locks,
     NotDone,
+    OutcomeUnknown,
     Replica,
+    State,
     Stopped,
+    Table,
+    command,
     lock,
 )
 from raftkv.replica.testing import Simulation
@@ -108,6 +114,74 @@ async def test_client_leaves_a_replica_that_is_cut_off(simulation: Simulation) -
     await asyncio.sleep(2)
     async with asyncio.timeout(5):
         assert await client.apply(Bank.increment) == 2
+
+
+class Accounts(State):
+    cents: Table[str, int]
+
+    @command
+    def open(self, owner: str) -> None:
+        self.cents[owner] = 100
+
+    @command
+    def charge(self, owner: str) -> None:
+        self.cents[owner] -= 10
+
+    def balance(self, owner: str) -> int:
+        return self.cents[owner]
+
+
+async def connect_to_follower(cluster: Any) -> tuple[Client[Accounts], int]:
+    """Open Ann's account through a follower. Return the client, which tries the leader next, and the ID."""
+    leader = await cluster.leader()
+    follower = leader % 3 + 1
+    client = cluster.client()
+    client._addresses = [(f"replica{number}", 1) for number in (follower, leader)]
+    await client.apply(Accounts.open, "ann")
+    return client, follower
+
+
+async def test_failed_retry_leaves_the_outcome_unknown(simulation: Simulation) -> None:
+    cluster = await simulation.start(Accounts)
+    client, follower = await connect_to_follower(cluster)
+    with pytest.raises(CommandFailed):
+        await client.once("first").apply(Accounts.charge, "bob")
+    cluster.partition(follower)
+    asyncio.get_running_loop().call_later(0.05, cluster._network.reset, "client")
+    with pytest.raises((CommandFailed, OutcomeUnknown), match="KeyError") as raised:
+        await client.once("second").apply(Accounts.charge, "bob")
+    assert raised.type is OutcomeUnknown
+
+
+@pytest.mark.parametrize(("seconds", "is_retried"), [(2, False), (3600, True)])
+async def test_lost_reply_causes_a_retry_only_within_the_retention(
+    simulation: Simulation, seconds: int, is_retried: bool
+) -> None:
+    cluster = await simulation.start(Accounts)
+    client, follower = await connect_to_follower(cluster)
+    once = client.once("order", retention=timedelta(seconds=seconds))
+    call = asyncio.create_task(once.apply(Accounts.charge, "ann"))
+    while not cluster[follower]._engine.group.has_pending:
+        await asyncio.sleep(0.0001)
+    cluster._network.cut("client", f"replica{follower}")
+    with suppress(OutcomeUnknown):
+        await call
+    assert await client.read(Accounts.balance, "ann") == 90
+    assert (call.exception() is None) == is_retried
+
+
+@pytest.mark.slow
+async def test_delayed_attempt_does_not_outlast_the_key_of_its_retry(simulation: Simulation) -> None:
+    cluster = await simulation.start(Accounts)
+    client, follower = await connect_to_follower(cluster)
+    cluster.partition(follower)
+    asyncio.get_running_loop().call_later(0.01, cluster._network.reset, "client")
+    with suppress(OutcomeUnknown):
+        await client.once("order", retention=timedelta(seconds=0.4)).apply(Accounts.charge, "ann")
+    await asyncio.sleep(0.5)
+    await cluster.heal()
+    await asyncio.sleep(1)
+    assert await client.read(Accounts.balance, "ann") in (90, 100)
 
 
 @pytest.mark.slow
