@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv.replica.client import Client
+from raftkv.replica.locks import lock
 from tests.mutants.mutant import Mutant, edited
 
 MUTANTS = [
@@ -15,5 +16,10 @@ MUTANTS = [
         "once_is_retried_until_its_key_expires",
         edited(Client._submit, "retention_ms - delay_ms", "retention_ms"),
         killed_by="simulation/test_library.py::test_delayed_attempt_does_not_outlast_the_key_of_its_retry",
+    ),
+    Mutant(
+        "lease_expires_only_by_its_timer",
+        edited(lock, "loop.time() >= (lease.when() or 0)", "False"),
+        killed_by="unit/replica/test_replica.py::test_a_lease_that_expires_during_synchronous_work_is_lost",
     ),
 ]

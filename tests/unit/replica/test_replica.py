@@ -187,6 +187,16 @@ async def test_a_lost_lock_ends_its_block() -> None:
 
 
 @on_a_loop
+async def test_a_lease_that_expires_during_synchronous_work_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    real_time = loop.time
+    async with Replica(Bank) as bank:
+        with pytest.raises(LockLost):
+            async with lock(bank, "door", seconds=30):
+                monkeypatch.setattr(loop, "time", lambda: real_time() + 30)
+
+
+@on_a_loop
 async def test_the_leader_task_restarts_after_not_done_and_other_errors_propagate() -> None:
     errors = [NotDone("for a moment"), KeyError("a bug")]
 
