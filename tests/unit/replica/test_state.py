@@ -4,8 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Any, ClassVar, Final, NewType
+from typing import Any, ClassVar, Final, Generic, NewType, TypeVar
 
+import attrs
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -13,6 +15,7 @@ from hypothesis import strategies as st
 from raftkv.replica import CommandFailed, State, Table, at, command
 from raftkv.replica.errors import NotDone
 from raftkv.replica.state import schema_of
+from raftkv.replica.table import Codec
 from tests.support.effort import examples
 from tests.support.memory_rows import MemoryRows
 from tests.unit.replica.bank import Bank, Short
@@ -133,6 +136,33 @@ def test_a_wrong_class_is_rejected_when_it_is_made(body: str, complaint: str) ->
 
 class Custom:
     pass
+
+
+def test_private_attrs_fields_are_rejected() -> None:
+    T = TypeVar("T")
+
+    @attrs.define
+    class Account(Generic[T]):
+        _cents: int = 0
+
+    Codec(attrs.make_class("Public", ["cents"]))
+    for kind in (Account, Account[int], list[Account | None]):
+        with pytest.raises(TypeError, match=r"cannot store private attrs field Account\._cents"):
+            Codec(kind)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        make_dataclass("Private", [("_cents", int, 0)]),
+        make_dataclass("Derived", [("_cents", int, field(default=0, init=False))]),
+        msgspec.defstruct("Struct", [("_cents", int, 0)]),
+    ],
+)
+def test_private_fields_of_other_classes_are_stored(kind: type) -> None:
+    value = kind()
+    value._cents = 5
+    assert Codec(kind).decode(msgspec.msgpack.encode(value))._cents == 5
 
 
 def test_constants_are_not_fields() -> None:
