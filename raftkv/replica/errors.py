@@ -5,7 +5,10 @@ A reply is a type byte followed by a MessagePack-encoded result or Refusal, or b
 
 from __future__ import annotations
 
+import signal
+import traceback
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any, Final
 
 import msgspec
@@ -56,6 +59,24 @@ class Stopped(ReplicaError):
 
 class LockLost(ReplicaError):
     """The lease on a lock could not be renewed in time. Another owner may now hold the lock."""
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """True if `error` must end the program: a KeyboardInterrupt, or a SystemExit from a signal handler.
+
+    If a command itself calls `sys.exit`, as argparse does on invalid input, that is an ordinary failure.
+    Otherwise the retries of one call would end each new leader in turn.
+    """
+    if not isinstance(error, SystemExit):
+        return isinstance(error, KeyboardInterrupt)
+    handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    for (caller, _), (frame, _) in pairwise(traceback.walk_tb(error.__traceback__)):
+        # A handler may be wrapped, or have uninstalled itself. It still received the interrupted frame.
+        values = list(frame.f_locals.values())
+        values += [each for value in values if type(value) is tuple for each in value]  # for *args
+        if frame.f_code in handlers or any(each is caller for each in values):
+            return True
+    return False
 
 
 RESULT: Final = b"="

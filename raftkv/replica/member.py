@@ -41,6 +41,7 @@ from raftkv.replica.errors import (
     Refusal,
     Stopped,
     error_reply,
+    is_interrupt,
     result_in,
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
@@ -320,6 +321,8 @@ class ClusterMember(ABC):
         if self._stop_reason is None or isinstance(error, DataDirRefused):
             self._cause = self._cause or error
         self._stop(reason)
+        if is_interrupt(error):
+            raise error  # asyncio propagates it from this callback to the caller of `asyncio.run`
 
     def _restart_engine(self, corruption: RestartNeeded) -> None:
         """Trigger an engine restart after data corruption. Pending writes fail; other calls keep waiting."""

@@ -19,7 +19,16 @@ from raftkv.engine.storage.log.backends import OpenLog
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.replica.client import Commands
-from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, Stopped, error_reply, result_in
+from raftkv.replica.errors import (
+    RESULT,
+    CommandFailed,
+    NotDone,
+    Refusal,
+    Stopped,
+    error_reply,
+    is_interrupt,
+    result_in,
+)
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
 from raftkv.replica.member import CORRUPT_TEXT, ClusterMember
 from raftkv.replica.rpc import APPLY, READ, WaitForCapacity
@@ -277,6 +286,9 @@ class Replica(ClusterMember, Commands[S]):
             except Refusal as refusal:
                 reply = error_reply(refusal)
         except BaseException as error:  # noqa: BLE001 - a bug in user code must not stop the replica
+            if is_interrupt(error):
+                self._node.loop.fail(error)
+                raise NotDone("the replica is stopping") from None
             self._check()
             if not self._has_state:
                 raise NotDone(CORRUPT_TEXT) from None

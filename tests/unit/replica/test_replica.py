@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +20,7 @@ import pytest
 
 from raftkv.replica import (
     ByteReplica,
+    Client,
     CommandFailed,
     KeyReused,
     LeaderChanged,
@@ -387,3 +390,61 @@ def test_the_import_loads_neither_the_redis_server_nor_uvloop() -> None:
 @pytest.mark.parametrize("kind", [Replica, ByteReplica])
 def test_engine_callbacks_are_not_part_of_the_api(kind: type) -> None:
     assert {"client_id", "resolve", "reject", "time_out"}.isdisjoint(dir(kind))
+
+
+class Signaled(State):
+    @command
+    def write(self) -> None:
+        self.look()
+
+    def look(self) -> None:
+        signal.raise_signal(signal.SIGUSR1)
+
+
+def exit_without_arguments(number: int, frame: object) -> None:
+    del number, frame
+    sys.exit(3)
+
+
+def uninstall_and_exit(number: int, _frame: object) -> None:
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(3)
+
+
+async def signal_in_command() -> None:
+    async with Replica(Signaled) as replica:
+        await replica.apply(Signaled.write)
+
+
+async def signal_in_read() -> None:
+    (address,) = free_addresses(1)
+    async with Replica(Signaled, address=address, storage="memory"), Client(Signaled, address) as client:
+        await client.read(Signaled.look)
+
+
+async def signal_in_state_machine() -> None:
+    machine = SimpleNamespace(snapshot=bytes, apply=lambda *_: signal.raise_signal(signal.SIGUSR1))
+    async with ByteReplica(machine) as replica:
+        await replica.propose(b"line")
+
+
+@pytest.mark.parametrize(
+    ("program", "handler", "expected"),
+    [
+        (signal_in_command, exit_without_arguments, SystemExit),
+        (signal_in_command, uninstall_and_exit, SystemExit),
+        (signal_in_command, partial(lambda code, *_: sys.exit(code), 3), SystemExit),
+        (signal_in_command, signal.default_int_handler, KeyboardInterrupt),
+        (signal_in_read, uninstall_and_exit, SystemExit),
+        (signal_in_state_machine, uninstall_and_exit, SystemExit),
+    ],
+)
+def test_a_signal_handler_can_end_the_program(
+    program: Any, handler: Any, expected: type[BaseException]
+) -> None:
+    former = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(expected):
+            asyncio.run(program())
+    finally:
+        signal.signal(signal.SIGUSR1, former)
