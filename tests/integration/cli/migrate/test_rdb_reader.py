@@ -12,7 +12,7 @@ import pytest
 from raftkv.migrate.batches import batches
 from raftkv.server.core.resp.replies import OK, Error
 from raftkv.server.rdb import file_reader
-from raftkv.server.rdb.file_reader import CorruptFile
+from raftkv.server.rdb.file_reader import CorruptFile, Limits, RdbReader
 from tests.integration.cli.migrate.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, write
 from tests.support.effort import seeds
 from tests.support.executor import Replica, check_rows
@@ -95,3 +95,15 @@ def test_a_hostile_file_is_rejected_or_gives_valid_rows(
             outcomes.add("imported" if reply == OK else "refused")
         check_rows(replica)
     assert outcomes == {"corrupt", "imported", "refused"}
+
+
+@pytest.mark.parametrize(("field", "value"), [("f", "v" * 2000), ("f" * 2000, "v")], ids=["value", "field"])
+@pytest.mark.needs_tool("redis-server-8.8")
+def test_a_stream_is_split_by_its_decoded_size(tmp_path: Path, field: str, value: str) -> None:
+    """Redis compresses the repetitive value, and stores the field name only once per listpack."""
+    with running_redis(tmp_path, program="redis-server-8.8") as port:
+        write(port, [*[("XADD", "s", "*", field, value)] * 1000, "SAVE"])
+    with (tmp_path / "dump.rdb").open("rb") as file:
+        reader = RdbReader(file, "dump.rdb", Limits(1 << 20, 1 << 20))
+        names = [command[0] for command in next(reader.records()).commands]
+    assert (reader.blocker, names.count(b"XADD")) == ("", 1000)
