@@ -203,6 +203,9 @@ def test_a_redis_cluster_is_compared_through_any_of_its_nodes(node: NodeProcess,
         for number in range(30):
             write(masters[slot_of(b"%d" % number) // 6000], [f"SET {number} a"])
             write(node.standalone_port, [f"SET {number} a"])
+        setslot = ("CLUSTER", "SETSLOT", slot_of(b"{b}"))
+        importing = (*setslot, "IMPORTING", ask(masters[0], "CLUSTER", "MYID"))
+        write(masters[1], [importing, "ASKING", "SET {b}leftover 1", (*setslot, "STABLE")])
         assert differences(masters[1], node.port) == []
         assert {slot_of(key) // 6000 for key in (b"0", b"1", b"2")} == {0, 1, 2}
         write(node.standalone_port, ["DEL 0 1 2"])

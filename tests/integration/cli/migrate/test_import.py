@@ -406,6 +406,28 @@ def test_a_slot_migration_stops_the_import(node: NodeProcess, tmp_path: Path) ->
     assert "the source is migrating slots" in tool.output()
 
 
+def test_keys_on_a_master_that_does_not_own_their_slot_are_skipped(node: NodeProcess, tmp_path: Path) -> None:
+    keys = ("{b}live", "{b}deleted", "{b}array")
+    skipped = {f"skipped: key '{key}' on a master that does not own its slot" for key in keys}
+    with running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (owner, other, _):
+        slot = ask(owner, "CLUSTER", "KEYSLOT", "{b}")
+        write(owner, ["MSET {b}live old {b}deleted old", "ARSET {b}array 0 unsupported"])
+        write(other, [("CLUSTER", "SETSLOT", slot, "IMPORTING", ask(owner, "CLUSTER", "MYID"))])
+        write(owner, [("MIGRATE", "127.0.0.1", other, "", 0, 60_000, "KEYS", *keys), "SET {b}live new"])
+        write(other, [("CLUSTER", "SETSLOT", slot, "STABLE")])
+        with following(node, tmp_path, owner) as tool:
+            # A master replicates the expiry or eviction of a leftover key as DEL.
+            write(other, ["DEBUG REPLICATE DEL {b}live", "DEBUG REPLICATE JSON.DEL {b}live", "SET {c}mark 1"])
+            tool.wait_for(lambda: ask(node.standalone_port, "GET", "{c}mark"), "the later write")
+            assert ask(node.standalone_port, "MGET", *keys) == [b"new", None, None]
+        assert run_import(node, tmp_path, "abort").returncode == 0
+        for mode in ([], ["check"], ["--merge"]):
+            done = run_import(node, tmp_path, *mode, url_of(owner))
+            assert done.returncode == 0, done.stderr
+            assert all(line in done.stderr for line in skipped)
+        assert_same(owner, node.standalone_port)
+
+
 def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp_path: Path) -> None:
     options = ("--cluster-enabled", "yes", "--cluster-port", str(free_ports(1)[0]))
     with (

@@ -1,0 +1,17 @@
+"""Mutants of `raftkv import`."""
+
+from __future__ import annotations
+
+from raftkv.migrate import importer
+from tests.mutants.mutant import Mutant, edited
+
+_TESTS = "integration/cli/migrate/test_import.py"
+
+MUTANTS = [
+    Mutant(
+        "expiry_of_a_leftover_deletes_the_live_key",
+        edited(importer._PartImporter._keys_of, "keys_of(spec, command)", "()"),
+        killed_by=f"{_TESTS}::test_keys_on_a_master_that_does_not_own_their_slot_are_skipped",
+        in_subprocesses=True,
+    ),
+]
