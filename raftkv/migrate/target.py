@@ -80,6 +80,11 @@ class RunningImport:
         """The names of the inputs (each source master, or the RDB file) from which data has been imported."""
         return set().union(*self.positions.values())
 
+    @property
+    def replication_ids(self) -> set[str]:
+        """The replication ids of the source masters from which data has been imported."""
+        return {each.replication_id for parts in self.positions.values() for each in parts.values()}
+
     def positions_of(self, part: str) -> dict[int, ImportPosition | None]:
         return {number: positions.get(part) for number, positions in self.positions.items()}
 

@@ -14,4 +14,10 @@ MUTANTS = [
         killed_by=f"{_TESTS}::test_keys_on_a_master_that_does_not_own_their_slot_are_skipped",
         in_subprocesses=True,
     ),
+    Mutant(
+        "starting_over_deletes_the_data_of_a_lost_master",
+        edited(importer._check_source, "if replication_ids -", "if set() -"),
+        killed_by=f"{_TESTS}::test_the_data_of_lost_masters_is_kept_and_their_spools_are_imported",
+        in_subprocesses=True,
+    ),
 ]

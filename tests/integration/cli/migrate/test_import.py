@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+from raftkv.migrate.spool import Spool, spooled_parts
 from raftkv.server.core.checks import IMPORTING
 from tests.integration.cli.migrate.importing import (
     SOURCE_OPTIONS,
@@ -28,7 +29,7 @@ from tests.support.cluster import Cluster, NodeProcess
 from tests.support.ports import free_ports
 from tests.support.programs import running_redis, shown_on_terminal
 from tests.support.waiting import wait_until
-from tests.support.wire import NoAnswer, Request, Wire, ask
+from tests.support.wire import NoAnswer, Request, Wire, ask, packed
 
 pytestmark = pytest.mark.needs_tool("redis-server", "redis-server-8.8", "valkey-server")
 
@@ -392,6 +393,72 @@ def test_the_import_starts_over_only_if_the_source_no_longer_has_the_writes(
         assert tool.wait_for_end() == 0
 
 
+def spool_write(node: NodeProcess, directory: Path, *requests: str) -> None:
+    """Append to each master's spool, as if the tool had been killed before it could apply the request."""
+    import_id = node.ask("RAFT", "IMPORT", "STATE")[0]
+    scratch = directory / "raftkv-import"
+    for part, request in zip(spooled_parts(scratch), requests, strict=True):
+        with contextlib.closing(Spool(scratch, part, import_id)) as spool:
+            spool.append(packed(request.split("; ")))
+
+
+def test_a_source_that_restarts_empty_does_not_erase_the_copy(
+    node: NodeProcess, redis: int, tmp_path: Path
+) -> None:
+    write(redis, ["SET early 1"])
+    with following(node, tmp_path, redis) as tool:
+        tool.close()
+        spool_write(node, tmp_path, "INCR late; MULTI; INCR late")
+        write(redis, ["FLUSHALL", "DEBUG CHANGE-REPL-ID"])
+        tool.start()
+        tool.wait_for(lambda: "may have lost data in a restart" in tool.output(), "it stops")
+        assert tool.wait_for_end() == 1
+    assert ask(node.standalone_port, "MGET", "early", "late") == [b"1", b"1"]
+
+
+def test_an_import_resumes_if_the_source_only_seemed_lost(
+    node: NodeProcess, redis: int, tmp_path: Path
+) -> None:
+    with following(node, tmp_path, redis) as tool:
+        tool.close()
+        write(redis, ["INCR n", "ACL SETUSER default -info"])
+        tool.start()
+        assert (tool.wait_for_end(), "may have the only copy" in tool.output()) == (1, True)
+        write(redis, ["ACL SETUSER default +info"])
+        tool.start()
+        catch_up(tool, node, redis)
+    assert (ask(node.standalone_port, "GET", "n"), "starting over" in tool.output()) == (b"1", False)
+
+
+def test_a_received_snapshot_is_imported_without_the_source(node: NodeProcess, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    node.ask("RAFT", "IMPORT", "BEGIN", "id", f"127.0.0.1:{port}")
+    with contextlib.closing(Spool(tmp_path / "raftkv-import", "all", b"id")) as spool:
+        spool.snapshot_path.write_bytes(b"REDIS0004\0\1k\1v\xff")
+        spool.begin_stream("history", 0)
+    assert run_import(node, tmp_path, url_of(port)).returncode == 1
+    assert ask(node.standalone_port, "GET", "k") == b"v"
+
+
+def test_the_data_of_lost_masters_is_kept_and_their_spools_are_imported(
+    node: NodeProcess, tmp_path: Path
+) -> None:
+    port = node.standalone_port
+    with running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (first, second, _):
+        write(second, ["SET {c}n 1"])
+        with following(node, tmp_path, first) as tool:
+            tool.wait_for(lambda: "following" in tool.output(), "all snapshots")
+            write(second, ["DEBUG CHANGE-REPL-ID"])
+            write(first, ["FLUSHALL"])  # a reason to start over that has nothing to do with the lost master
+            tool.wait_for(lambda: tool.process.poll() or "starting over" in tool.output(), "it decides")
+            assert tool.process.poll() == 1
+    # All masters are gone now. The first spool is stuck at FLUSHALL, which must not hold back the others.
+    spool_write(node, tmp_path, "PING", "INCR {a}n; DEL {c}n", "INCR {c}n")
+    done = run_import(node, tmp_path, url_of(first), "--follow")
+    assert (done.returncode, "could not be imported: the source ran FLUSHALL" in done.stderr) == (1, True)
+    assert ask(port, "MGET", "{a}n", "{c}n") == [b"1", b"2"]
+
+
 def test_a_slot_migration_stops_the_import(node: NodeProcess, tmp_path: Path) -> None:
     with (
         running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (first, second, _),
@@ -434,6 +501,7 @@ def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp
         running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (first, second, third),
         running_redis(tmp_path, *options, program="redis-server-8.8") as replica,
     ):
+        write(first, ["CONFIG SET repl-ping-replica-period 3600"])  # the new master could miss a PING
         bus_port = ask(first, "CONFIG", "GET", "cluster-port")[1]
         write(replica, [("CLUSTER", "MEET", "127.0.0.1", first, bus_port)])
         master_id = ask(first, "CLUSTER", "MYID")
@@ -487,6 +555,7 @@ def test_sentinel_promotes_the_real_replica_and_the_import_continues_there(
             write(replica, [f"REPLICAOF 127.0.0.1 {master}"])
             wait_until(lambda: ask(replica, "GET", "a"), "the replica has the data")
             catch_up(tool, node, master)
+            tool.process.send_signal(signal.SIGSTOP)  # so that it does not get ahead of the new master
             write(sentinel, ["SENTINEL RESET m"])
             wait_until(lambda: ask(sentinel, "SENTINEL", "FAILOVER", "m") == b"OK", "a failover begins")
             new_master = [b"127.0.0.1", b"%d" % replica]
