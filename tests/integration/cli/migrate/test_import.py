@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import pty
 import secrets
 import shutil
 import signal
@@ -141,6 +142,12 @@ def test_a_killed_import_of_a_file_resumes_inside_a_list(
     status = raftkv("status", "--port", str(node.port), cwd=tmp_path)
     assert "writes are blocked until the import of dump.rdb finishes" in status.stdout
     assert "the import of dump.rdb is unfinished" in run_import(node, tmp_path, url_of(redis)).stderr
+    keyboard, terminal = pty.openpty()
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stdin:
+        keys.write(b"n\n")
+        force = (*COMMAND, "import", "finish", "--force", "--port", str(node.port))
+        declined = subprocess.run(force, stdin=stdin, capture_output=True, text=True, check=False)
+    assert (declined.returncode, "the rest of dump.rdb after 1 keys" in declined.stderr) == (1, True)
     (other := tmp_path / "other").mkdir()
     (other / "dump.rdb").write_bytes(b"REDIS0004\xff")
     assert "is not the file that the import started with" in run_import(node, other, "dump.rdb").stderr
@@ -414,6 +421,8 @@ def test_a_source_that_restarts_empty_does_not_erase_the_copy(
         tool.wait_for(lambda: "may have lost data in a restart" in tool.output(), "it stops")
         assert tool.wait_for_end() == 1
     assert ask(node.standalone_port, "MGET", "early", "late") == [b"1", b"1"]
+    forced = run_import(node, tmp_path, "finish", "--force")
+    assert (forced.returncode, f"any writes to 127.0.0.1:{redis} after offset" in forced.stderr) == (0, True)
 
 
 def test_an_import_resumes_if_the_source_only_seemed_lost(
