@@ -103,7 +103,9 @@ def test_clients_stay_with_a_node_that_is_briefly_unresponsive(proxy: Proxy) -> 
     cluster = proxy.servers.cluster
     node = cluster.node(host)
     with wire:
-        # A frozen leader would be deposed, and then close the connection itself.
+        # The freeze stands for a long command, so the node itself must not close the connection.
+        wait_ms = wire.call("CONFIG", "GET", "leader-wait-ms")[1]
+        assert wire.call("CONFIG", "SET", "leader-wait-ms", 600_000) == b"OK"
         make_leader(cluster, next(each for each in cluster.nodes if each is not node))
         node.signal(signal.SIGSTOP)
         wire.send(("ECHO", "hello"))
@@ -112,3 +114,4 @@ def test_clients_stay_with_a_node_that_is_briefly_unresponsive(proxy: Proxy) -> 
         assert proxy.changes() == []
         node.signal(signal.SIGCONT)
         assert wire.receive() == b"hello"
+        assert wire.call("CONFIG", "SET", "leader-wait-ms", wait_ms) == b"OK"
