@@ -153,7 +153,7 @@ class Finish(Struct, array_like=True, tag=True):
     """An internal write that ends a slot migration on the source shard, once the target owns the slots."""
 
     move: Move
-    #: The step's log entry must have a later cluster time than this; see `finish`.
+    #: The target's time after the slots arrived. The source waits for it, up to a limit; see `finish`.
     time_ms: int = 0
 
 
