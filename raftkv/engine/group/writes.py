@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import takewhile
 from typing import Final
 
@@ -204,7 +205,7 @@ class Writes:
             if core.leader_id != NOBODY and self._reads.keeps_up and not self._holds_own:
                 self._forwarder.forward_queued(core.leader_id)
         elif self._holds_own:
-            queue.hide_own_during(self._proposer.propose_queued)
+            queue.hide_own_during(partial(self._proposer.propose_queued, wakes_blocked=False))
         else:
             self._proposer.propose_queued()
 

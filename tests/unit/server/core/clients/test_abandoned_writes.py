@@ -98,7 +98,8 @@ def test_a_hold_lasts_as_long_as_the_outage_and_delays_only_writes(caplog: pytes
 
 def test_a_node_that_is_elected_during_its_hold_runs_only_forwarded_writes() -> None:
     cluster = three_nodes()
-    leaving, staying = (cluster[2].connect_standalone() for _ in range(2))
+    leaving, staying, worker = (cluster[2].connect_standalone() for _ in range(3))
+    worker.ask("BLPOP q 0")
     partition(cluster[2], 2000)
     cluster.run(300)
     cluster[1].group.transfer_to(2)
@@ -107,12 +108,13 @@ def test_a_node_that_is_elected_during_its_hold_runs_only_forwarded_writes() -> 
     leaving.ask("SET k old")
     staying.ask("INCR n")
     other = cluster[3].connect_standalone()
-    other.send("INCR n")
+    other.send("INCR n", "RPUSH q job")
     cluster.run(20)
-    assert other.replies() == [1]
+    assert other.replies() == [1, 1]
+    worker.end()
     leaving.end()
     finish_hold(cluster[2])
-    assert (cluster[2].ask("GET k"), staying.replies()) == ([None], [2])
+    assert (cluster[2].ask("GET k", "LLEN q"), staying.replies()) == ([None, 1], [2])
 
 
 def test_a_new_client_can_send_and_close_during_a_hold() -> None:
