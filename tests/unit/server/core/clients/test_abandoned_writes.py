@@ -189,12 +189,11 @@ def test_a_batch_during_which_the_leader_was_frozen_is_retried(monkeypatch: pyte
 def test_a_worker_that_leaves_during_a_quick_election_pops_nothing() -> None:
     cluster = three_nodes()
     worker = cluster[3].connect_standalone()
-    cluster.isolate(3)
-    cluster.run_until(lambda: not cluster[3].group.leader_id)
-    worker.ask("BRPOP q 0")
-    worker.end()
-    cluster.elect(2).ask("LPUSH q job")
-    cluster.heal()
+    with pytest.MonkeyPatch.context() as patch:  # lose the ReadIndex requests for a while
+        patch.setattr(cluster[3].group.reads, "request_read_index", lambda _now_ns: None)
+        worker.ask("BRPOP q 0")
+        worker.end()
+        cluster.elect(2).ask("LPUSH q job")
     cluster.run(1000)
     assert cluster[2].ask("LLEN q") == [1]
 
