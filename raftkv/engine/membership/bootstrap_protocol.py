@@ -222,7 +222,7 @@ def _decide_with_cluster(own: Identity, bootstrapped: list[Identity]) -> Decisio
     if own.restored:
         return Blocked(
             f"{found}, and joining it would discard the restored data; restore all members to the same"
-            " point, or empty this directory to join"
+            " point, or move this directory's files aside to join"
         )
     if own.agreed:
         return Blocked(f"{found}, but this node is bootstrapping another one; move its data aside to join")
