@@ -103,18 +103,22 @@ def _notes_on(state_path: Path) -> list[str]:
 
 @contextmanager
 def restored_state(
-    restore_point: RestorePoint, scratch: Path | None = None, reporter: Reporter = SILENT
+    restore_point: RestorePoint,
+    scratch: Path | None = None,
+    reporter: Reporter = SILENT,
+    faults: set[str] | None = None,
 ) -> Iterator[Path]:
     """Restore into a temporary RocksDB database, and yield its path. The database is deleted afterward.
 
     It is created under `scratch`, or TMPDIR by default. A process running as root first switches to that
     directory's owner. A failed restore raises ArchiveError, StorageFailure or OSError.
+    For `faults`, see `build_state`.
     """
     scratch = scratch or Path(gettempdir())
     become_owner(scratch)
     with TemporaryDirectory(".part", "raftkv-", scratch) as directory:
         path = Path(directory, "state")
-        build_state(restore_point, path, reporter)
+        build_state(restore_point, path, reporter, faults)
         yield path
 
 
@@ -184,7 +188,7 @@ def verify(selection: Selection, shard: int | None = None, reporter: Reporter = 
     def check(number: int) -> StoredSlots:
         restore_point = selection.restore_point_of(number)
         findings = Findings()
-        with restored_state(restore_point, None, reporter) as path:
+        with restored_state(restore_point, None, reporter, result.faults) as path:
             result.restored.append(
                 (restore_point, sum(check_rows(path, findings, reporter.progress).values()))
             )

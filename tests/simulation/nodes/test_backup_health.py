@@ -443,9 +443,12 @@ async def test_a_snapshot_is_replaced_if_its_source_is_outvoted(
     with monkeypatch.context() as patch:
         shorten_comparison(patch)
         await world.event("data_match")
+    outvoted_index = leader.engine.group.commit_index
+    await leader.call("SET", "later", 1)
     agent.process.resume()
     await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
     await agent.write("after")
+    await world.cli("backup", "verify", agent.archive, "--at", outvoted_index, code=int(is_source))
     assert await (await restored(world)).call("GET", "k") == b"good"
     assert len(agent.objects("*/timelines/*/snapshots/*")) == 1 + is_source
 
