@@ -134,7 +134,7 @@ def test_sigterm_closes_a_busy_connection_between_two_requests(setup: Setup) -> 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_frozen_node_does_not_replay_abandoned_writes(setup: Setup, role: str) -> None:
-    """The clients of the leader stay connected, as if their close had been lost in the network."""
+    """The follower's outage is short. The leader's is long, so it need not see the closes of its clients."""
     cluster = setup.cluster
     leader = cluster.wait_for_leader()
     follower, other = cluster.followers()
@@ -148,7 +148,7 @@ def test_a_frozen_node_does_not_replay_abandoned_writes(setup: Setup, role: str)
         http.getresponse().read()
         node.signal(signal.SIGSTOP)
         try:
-            retrying.call("BLPOP", "nothing", 1.5)  # long enough for a freeze
+            retrying.call("BLPOP", "nothing", 1.5 if node is follower else 5.5)
             for wire, key in zip(wires, keys, strict=False):
                 wire.send(("SET", key, "old"))
             http.request("POST", "/v1/commands", f'["SET", "{keys[2]}", "old"]')
