@@ -1,4 +1,4 @@
-"""The simulated network: TCP connections between processes, with delays, partitions and a name server."""
+"""The simulated network: TCP connections between processes, with delays, rates, partitions and DNS."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import itertools
 import os
 import socket
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
@@ -25,6 +26,17 @@ _RETRANSMIT_SECONDS: Final = 0.2
 _LOOPBACK: Final = "127.0.0.1"
 
 
+@dataclass(slots=True)
+class _SlowLink:
+    """One direction between two hosts. Their connections share one queue, which drains at a fixed rate."""
+
+    rate_bytes: float
+    #: The bytes that each connection may have in flight, which stands in for congestion control.
+    buffer_bytes: int
+    #: The time at which the queue is empty.
+    free_time: float = 0
+
+
 class Network:
     """Connects all hosts of a simulation."""
 
@@ -35,6 +47,9 @@ class Network:
         self.names: dict[str, str] = {}
         #: A checksum of the time and the sender of all packets so far.
         self.trace = 0
+        #: (sender, receiver) -> the bytes sent so far. A test may clear it.
+        self.sent_bytes: Counter[tuple[Host, Host]] = Counter()
+        self._slow_links: dict[tuple[Host, Host], _SlowLink] = {}
         self._kernel = kernel
         self._random = Random(kernel.random.random())
         self._ips = (f"10.0.0.{number}" for number in itertools.count(1))
@@ -52,8 +67,25 @@ class Network:
                 if not is_one_way:
                     self._cuts.add((receiver, sender))
 
+    def throttle(
+        self, hosts: Iterable[Host], peers: Iterable[Host], *, mbit: float, buffer_seconds: float = 0.1
+    ) -> None:
+        """Limit each link between two sets of hosts to `mbit` Mbit/s in each direction, until `heal`.
+
+        A connection that saturates a link delays the other connections by up to `buffer_seconds`.
+        """
+        rate_bytes = mbit * 125_000
+        for host, peer in itertools.product(hosts, peers):
+            if host is not peer:
+                for direction in (host, peer), (peer, host):
+                    self._slow_links[direction] = _SlowLink(rate_bytes, int(rate_bytes * buffer_seconds))
+
     def heal(self, *, late_senders: Container[Host] = ()) -> None:
-        """End all partitions. Stalled data arrives now, or from `late_senders` when TCP would resend it."""
+        """End all partitions and rate limits.
+
+        Stalled data arrives now, or from `late_senders` when TCP would resend it.
+        """
+        self._slow_links.clear()
         for each in self._sockets:
             if each.peer.host in late_senders and (each.peer.host, each.host) in self._cuts:
                 each.await_retransmission()
@@ -175,6 +207,7 @@ class _Socket:
         #: (time of arrival, data), in the order of sending. Empty data is the end of the stream.
         self._incoming: deque[tuple[float, bytes]] = deque()
         self._incoming_bytes = 0
+        self._is_window_full = False
         #: True if data has arrived while the protocol was not reading.
         self._has_unread = False
         #: True once the other end's close has arrived. The protocol may take that for a half-close.
@@ -228,8 +261,15 @@ class _Socket:
         if stream.has_ended:
             self.release()
             return
-        if data := stream.take(_WINDOW_BYTES - self.peer._incoming_bytes):
-            self._send(data)
+        link = self._network._slow_links.get((self.host, self.peer.host))
+        window_bytes = link.buffer_bytes if link else _WINDOW_BYTES
+        free_bytes = max(0, window_bytes - self.peer._incoming_bytes)
+        data = stream.take(free_bytes)
+        self._is_window_full = len(data) == free_bytes
+        if data:
+            packet_bytes = window_bytes // 3 if link else window_bytes
+            for pos in range(0, len(data), packet_bytes):
+                self._send(data[pos : pos + packet_bytes])
             if self._has_eof:
                 self.reset()
         if stream.is_closing() and not stream.get_write_buffer_size():
@@ -243,6 +283,10 @@ class _Socket:
         now = self._kernel.now
         network.trace = zlib.crc32(b"%d %d" % (now * 1e6, self._address[1]), network.trace)
         seconds = network._random.uniform(*network.delay_seconds)
+        network.sent_bytes[self.host, self.peer.host] += len(data)
+        if link := network._slow_links.get((self.host, self.peer.host)):
+            link.free_time = max(now, link.free_time) + len(data) / link.rate_bytes
+            seconds += link.free_time - now
         self.peer._incoming.append((now + seconds, data))
         self.peer._incoming_bytes += len(data)
         self._kernel.call_later(seconds, self.peer.notify)
@@ -258,7 +302,7 @@ class _Socket:
         while self._incoming and self._incoming[0][0] <= self._kernel.now:
             chunks.append(self._incoming.popleft()[1])
         if data := b"".join(chunks):
-            if self._incoming_bytes == _WINDOW_BYTES:
+            if self.peer._is_window_full:
                 self.peer.call_soon(self.peer._on_change)
             self._incoming_bytes -= len(data)
             stream.receive(data)
