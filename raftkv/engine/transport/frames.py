@@ -9,11 +9,13 @@ version for all that follows.
                  | "raftkv"     | version u16 |
                  +--------------+-------------+
 
-    frame        0            4         5           9
-                 +------------+---------+-----------+-----------------+
-                 | length u32 | kind u8 | crc32 u32 | body            |
-                 +------------+---------+-----------+-----------------+
-                   of the body  + MORE    of the first 5 bytes and the body
+    frame        0            4         5              9           13
+                 +------------+---------+--------------+-----------+-----------------+
+                 | length u32 | kind u8 | crc32 u32    | crc32 u32 | body            |
+                 +------------+---------+--------------+-----------+-----------------+
+                   of the body  + MORE    of bytes 0-4   of the body
+
+The length has its own checksum, because a corrupt one would make the reader wait for bytes that never come.
 
 A body larger than `chunk_bytes` is sent in chunks. Each chunk is a frame of the same kind, and all but the
 last have the MORE bit set in their kind. Chunks of different bodies are never interleaved.
@@ -31,7 +33,7 @@ from zlib import crc32
 
 from raftkv.raft.types import ProtocolError
 
-_HANDSHAKE_VERSION: Final = 6
+_HANDSHAKE_VERSION: Final = 7
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
 PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _HANDSHAKE_VERSION)
@@ -56,9 +58,9 @@ _KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, REQUEST, MESSAGE, CHALLENGE,
 #: Set in the kind if more chunks of this body follow.
 MORE: Final = 0x80
 
-#: `_LEAD` is the header without the checksum, which covers these fields and the body.
+#: `_LEAD` is the header without the checksums.
 _LEAD: Final = struct.Struct(">IB")
-_HEADER: Final = struct.Struct(">IBI")
+_HEADER: Final = struct.Struct(">IBII")
 HEADER_BYTES: Final = _HEADER.size
 
 Buffer = bytes | bytearray | memoryview
@@ -74,9 +76,9 @@ class Frame:
 
 
 def frame_header(kind: int, body: Buffer) -> bytes:
-    """Return the frame header (length, kind and checksum) for a body or one of its chunks."""
+    """Return the frame header (length, kind and checksums) for a body or one of its chunks."""
     length = len(body)
-    return _HEADER.pack(length, kind, crc32(body, crc32(_LEAD.pack(length, kind))))
+    return _HEADER.pack(length, kind, crc32(_LEAD.pack(length, kind)), crc32(body))
 
 
 def encode_frame(kind: int, body: bytes) -> bytes:
@@ -99,8 +101,6 @@ class FrameReader:
         #: The received chunks of an incomplete body. Empty between bodies.
         self._chunks = bytearray()
         self._chunks_kind = 0
-        #: Number of complete chunks received.
-        self.chunks_count = 0
 
     @property
     def held_bytes(self) -> int:
@@ -123,21 +123,22 @@ class FrameReader:
         pos: int = 0 if self.has_preamble else self._read_preamble(view)
         size = len(view)
         while size - pos >= HEADER_BYTES:
-            length, kind, checksum = _HEADER.unpack_from(view, pos)
+            length, kind, lead_checksum, checksum = _HEADER.unpack_from(view, pos)
             if kind & ~MORE not in _KINDS:
                 raise ProtocolError(f"unknown frame kind {kind & ~MORE}")
             if length > CHUNK_BYTES_MAX:
                 raise ProtocolError(f"frame chunk of {length} bytes exceeds the maximum of {CHUNK_BYTES_MAX}")
+            if crc32(_LEAD.pack(length, kind)) != lead_checksum:
+                raise ProtocolError("header checksum mismatch")
             first = pos + HEADER_BYTES
             end = first + length
             if end > size:
                 self._wanted = HEADER_BYTES + length
                 break
             body = view[first:end]
-            if crc32(body, crc32(_LEAD.pack(length, kind))) != checksum:
+            if crc32(body) != checksum:
                 raise ProtocolError("checksum mismatch")
             pos = end
-            self.chunks_count += 1
             if len(self._chunks) + length > self.frame_bytes_max:
                 raise ProtocolError(f"frame longer than the maximum of {self.frame_bytes_max} bytes")
             if not (kind & MORE or self._chunks):

@@ -49,9 +49,6 @@ class TransportLimits:
     #: A link is redialed after this long without an ACK frame. It spans five intervals, because those in
     #: which a peer's long task begins and ends count as silence.
     silent_ms_max: int = 20_000
-    #: Timeout for receiving one chunk, checked whenever data arrives. With a corrupt length field, the
-    #: reader would wait for bytes that never come, and mistake heartbeats for part of the body.
-    frame_ms_max: int = 4000
     #: Minimum time between log lines of the same kind.
     log_interval_ms: int = 5000
 

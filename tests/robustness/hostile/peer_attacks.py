@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 import struct
+import zlib
 
 import msgspec
 from msgspec.structs import replace
@@ -98,7 +99,8 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
     for port in round_robin(source, 30, list(arena.peer_ports.values())):
         length = source.choice((1 << 31, (1 << 32) - 1, (256 << 10) + 1, 17 << 10))
         kind = source.choice((HELLO, MESSAGE, REQUEST, MESSAGE | MORE))
-        header = struct.pack(">IBI", length, kind, 0)
+        lead = struct.pack(">IB", length, kind)
+        header = lead + struct.pack(">II", zlib.crc32(lead), 0)
         assert _say(port, PREAMBLE + header + bytes(1000)) == []
     for port in arena.peer_ports.values():
         with Bare(port) as bare:

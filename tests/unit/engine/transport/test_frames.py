@@ -159,7 +159,7 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
 
 
 def test_a_node_with_another_handshake_version_is_named() -> None:
-    with pytest.raises(ProtocolError, match="handshake version 4, but this node uses 6"):
+    with pytest.raises(ProtocolError, match="handshake version 4, but this node uses 7"):
         read(new_reader(), b"raftkv\x00\x04")
 
 

@@ -66,7 +66,7 @@ def test_handshake_messages_round_trip() -> None:
 
 def test_the_handshake_encoding_is_stable() -> None:
     """All later releases must understand them."""
-    assert PREAMBLE == b"raftkv\x00\x06"
+    assert PREAMBLE == b"raftkv\x00\x07"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
     hello, request = b"\x01\xc0\x92\x08\x08", b"\x01\xc4\x01?\xc4\x0822222222\x92\x08\x08"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
@@ -82,7 +82,7 @@ def test_the_handshake_encoding_is_stable() -> None:
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x08\x08")
     signed = msgspec.msgpack.decode(
-        Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[9:]
+        Authenticator(Keyring((SECRET,)), challenge, is_dialer=True).write(HELLO, b"x")[13:]
     )
     assert [type(part) for part in signed] == [bytes, list, bytes]
 

@@ -110,7 +110,7 @@ def with_raw_peers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (b"*1\r\n$4\r\nPING\r\n", "not a raftkv node"),
         (b"raftkv\x00\x09", "handshake version 9"),
         (PREAMBLE + b"\xff" * 20, "unknown frame kind 127"),
-        (PREAMBLE + struct.pack(">IBI", 1 << 31, HELLO, 0), "chunk of 2147483648 bytes"),
+        (PREAMBLE + struct.pack(">IBII", 1 << 31, HELLO, 0, 0), "chunk of 2147483648 bytes"),
         (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
         (PREAMBLE + encode_frame(HELLO, b"short"), "invalid signed message"),
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
@@ -231,36 +231,18 @@ def test_a_connection_without_a_handshake_times_out(
     assert any("timed out waiting for the handshake" in text for text in caplog.messages)
 
 
-def test_an_incomplete_frame_times_out(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_corrupt_length_is_detected_at_once(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
     """With a flipped bit in its length, later heartbeats would be read as its body for minutes."""
 
     async def body(_net: Net, node: Node) -> None:
         broken = await (await RawPeer.connect(node)).say(GOOD_HELLO)
         length = struct.unpack(">I", GOOD_FRAME[:4])[0] + (1 << 17)
         await broken.say(struct.pack(">I", length) + GOOD_FRAME[4:])
-        while not broken.reader.at_eof():
-            await broken.say(GOOD_FRAME)
-            with contextlib.suppress(TimeoutError, ConnectionError):
-                await asyncio.wait_for(broken.reader.read(100), 0.005)
+        await broken.receive_until_closed()
         assert node.received == []
 
-    with_raw_peers(with_net, body, frame_ms_max=50)
-    assert any("timed out in the middle of a frame" in text for text in caplog.messages)
-
-
-def test_a_slow_frame_after_a_long_idle_period_does_not_time_out(with_net: WithNet) -> None:
-    """The timeout counts from the first byte of a frame."""
-
-    async def body(_net: Net, node: Node) -> None:
-        known = await (await RawPeer.welcomed(node)).say(GOOD_FRAME)
-        await (await RawPeer.connect(node)).receive_until_closed()  # longer than a frame's time limit
-        for chunk in (GOOD_FRAME[:5], GOOD_FRAME[5:20], GOOD_FRAME[20:]):
-            await known.say(chunk)
-            await asyncio.sleep(0)
-        await eventually(lambda: len(node.messages) == 2)
-        known.writer.close()
-
-    with_raw_peers(with_net, body, frame_ms_max=50, handshake_timeout_ms=60)
+    with_raw_peers(with_net, body)
+    assert any("header checksum mismatch" in text for text in caplog.messages)
 
 
 def test_an_authenticated_connection_may_be_idle(with_net: WithNet) -> None:
