@@ -362,7 +362,7 @@ def test_a_reply_for_unsent_entries_is_rejected() -> None:
 
 
 def test_a_lost_append_is_sent_again() -> None:
-    """Raft §5.3, "retries AppendEntries RPCs indefinitely": here if a reachable follower ignores it."""
+    """Raft §5.3, "retries AppendEntries RPCs indefinitely": once an empty one shows the loss."""
     node = leader()
     node.core.propose(b"lost")
     node.settle()
@@ -371,6 +371,8 @@ def test_a_lost_append_is_sent_again() -> None:
     assert appends_to(node, 2) == []
     node.wait(1)
     node.step(HeartbeatReply(1, 2, 1, 1))
+    assert [(msg.prev_log_index, len(msg.entries)) for msg in appends_to(node, 2)] == [(2, 0)]
+    node.step(rejection(node, 2, 2, conflict_index=2, conflict_term=0))
     assert [(msg.prev_log_index, len(msg.entries)) for msg in appends_to(node, 2)] == [(1, 1)]
     assert state_of(node, 2) == "probe"
 
@@ -384,18 +386,17 @@ def test_a_lost_probe_is_sent_again() -> None:
     assert [msg.prev_log_index for msg in appends_to(node, 2)] == [1]
 
 
-def test_a_large_entry_is_not_sent_again_while_it_may_be_in_flight() -> None:
-    """TRANSFER_NS_PER_MB: a busy cluster sent each entry of 15 MB up to four times."""
-    node = leader()
-    node.core.propose(bytes(10 << 20))
+@pytest.mark.parametrize("state", ["probe", "replicate"])
+def test_an_entry_is_not_sent_again_while_it_may_be_in_flight(state: str) -> None:
+    """On a slow link, each copy would delay the reply further."""
+    node = leader() if state == "replicate" else new_leader([1])
+    node.core.propose(b"slow")
     node.settle()
-    for _ in range(2):  # the copy is a probe, and has the same timeout
-        node.wait(TIMEOUT_MS // 2 + 10 * 200 - 1)
-        node.step(HeartbeatReply(1, 2, 1, 1))
-        assert appends_to(node, 2) == []
-        node.wait(1)
-        node.step(HeartbeatReply(1, 2, 1, 1))
-        assert len(appends_to(node, 2)) == 1
+    for _ in range(3):
+        node.wait(TIMEOUT_MS // 2)
+        node.step(*[HeartbeatReply(node.core.current_term, 2, 1, 1)] * 2)
+        assert [msg.entries for msg in appends_to(node, 2)] == [[]]
+        assert state_of(node, 2) == state
 
 
 def test_the_timeout_counts_from_the_oldest_append_in_flight() -> None:
@@ -406,7 +407,7 @@ def test_the_timeout_counts_from_the_oldest_append_in_flight() -> None:
         node.settle()
         node.tick_after(TIMEOUT_MS // 4)
     node.step(HeartbeatReply(1, 2, 1, 1))
-    assert state_of(node, 2) == "probe"
+    assert [msg.entries for msg in appends_to(node, 2)] == [[]]
 
 
 def test_a_follower_that_keeps_answering_is_not_probed_again() -> None:
@@ -417,7 +418,7 @@ def test_a_follower_that_keeps_answering_is_not_probed_again() -> None:
         node.settle()
         node.wait(TIMEOUT_MS // 5)
         node.step(HeartbeatReply(1, 2, 1, 1), HeartbeatReply(1, 3, 1, 1))
-        assert state_of(node, 2) == "replicate"
+        assert appends_to(node, 2) == []
         if index > 2:
             node.step(append_reply(node, 2, index - 1))
 
@@ -428,8 +429,7 @@ def test_a_late_success_from_before_a_probe_moves_the_next_index_too() -> None:
     for _ in range(3):
         node.core.propose(b"a")
         node.settle()
-    node.wait(TIMEOUT_MS // 2)
-    node.step(HeartbeatReply(1, 2, 1, 1))
+    node.step(rejection(node, 2, 3, conflict_index=2, conflict_term=0))
     node.step(append_reply(node, 2, 2), append_reply(node, 2, 4))
     assert appends_to(node, 2) == []
     assert node.core.status(node.now_ns).peers[0].next_index == 5
