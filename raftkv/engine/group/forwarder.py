@@ -8,7 +8,6 @@ from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import ForwardOutbox
-from raftkv.engine.group.log_clock import DeadlineClock
 from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, WriteQueue
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.engine.group.ticker import NEVER_NS
@@ -25,7 +24,6 @@ class Forwarder:
         settings: RuntimeSettings,
         core: RaftCore,
         clock: Clock,
-        deadline_clock: DeadlineClock,
         callbacks: GroupCallbacks,
         queue: WriteQueue,
         batcher: Batcher,
@@ -40,7 +38,6 @@ class Forwarder:
         self._settings = settings
         self._core = core
         self._clock = clock
-        self._deadline_clock = deadline_clock
         self._callbacks = callbacks
         self._queue = queue
         self._batcher = batcher
@@ -66,21 +63,18 @@ class Forwarder:
             if batch.count >= SORTED_COUNT_MIN:  # the leader cannot sort: it must reply in this node's order
                 batch.sort(self._callbacks.sort_keys)
             batch.on_forwarded(now_ns)
-            self._send(
-                self.outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)
-            )
+            self._send(self.outbox.forward(batch, term=term, to=leader_id))
 
     def on_tick(self) -> None:
-        """Resend batches that may have been lost, and send a keepalive while clients are waiting."""
+        """Resend the batches that the leader lacks, and send it a probe while clients are waiting."""
         core = self._core
-        now_ns = self._deadline_clock.now_ns
         is_following = core.role is not LEADER and core.leader_id != NOBODY
         if is_following and self.outbox.may_forward(core.current_term):
             self.check_for_hang()
-            for forward in self.outbox.resend(term=core.current_term, to=core.leader_id, now_ns=now_ns):
+            for forward in self.outbox.resend(to=core.leader_id):
                 self._send(forward)
-            if keepalive := self.outbox.keep_alive(to=core.leader_id, real_ns=self._clock.now_ns()):
-                self._send(keepalive)
+            if probe := self.outbox.probe(to=core.leader_id, now_ns=self._clock.now_ns()):
+                self._send(probe)
 
     def check_for_hang(self) -> None:
         """Record whether the latest leader has been sending only `Busy`, in case it never recovers."""

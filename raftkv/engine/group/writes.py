@@ -31,14 +31,10 @@ from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.storage.space import DiskPressure
 from raftkv.raft.core import RaftCore
-from raftkv.raft.types import (
-    LEADER,
-    NOBODY,
-    TRANSFER_NS_PER_MB,
-    EntryId,
-    ProposalDropped,
-)
+from raftkv.raft.types import LEADER, NOBODY, EntryId, ProposalDropped
 
+#: Deadlines are extended by this much per MB in flight, for the steps that report no progress.
+_NS_PER_MB: Final = 200_000_000
 #: Pipelines may fill a third of the queue, so that two followers cannot fill the leader's queue with them.
 _PIPELINES_DIVISOR: Final = 3
 
@@ -68,7 +64,7 @@ class Writes:
         self._deadline_clock = deadline_clock
         self._callbacks = callbacks
         self._machine = machine
-        #: When the last entry with commands was applied, in `DeadlineClock` time.
+        #: When the last entry with commands was applied or `on_progress` was called, in `DeadlineClock` time.
         self._progress_ns = -NEVER_NS
         #: Likewise for the last entry that this node proposed, or that had replies for its clients.
         self._answered_ns = -NEVER_NS
@@ -161,6 +157,13 @@ class Writes:
         """Give all pending writes another `request_timeout_ms`, as the completion of a write does."""
         self._answered_ns = self._deadline_clock.now_ns
 
+    def on_progress(self) -> None:
+        """Record that writes are advancing over a slow link or disk, which extends the deadlines.
+
+        A write still times out after twice `busy_ms_max`.
+        """
+        self._progress_ns = self._deadline_clock.now_ns
+
     def end_hold(self) -> None:
         """Resume after an outage. If the client of a forwarded write has left, cancel all forwarded writes.
 
@@ -229,7 +232,7 @@ class Writes:
                 for batch, each in proposal.own
             ]
         else:
-            results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
+            results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in)
             for done in results:
                 done.batch.on_found(entry_id)
         if payload.changes.events:
@@ -291,9 +294,9 @@ class Writes:
         self._pending.pop_all()
 
     def on_tick(self, *, is_busy: bool) -> None:
-        """Fail the writes whose deadline has passed, and resend forwarded batches that may have been lost.
+        """Fail the writes whose deadline has passed, and resend forwarded batches that were lost.
 
-        Deadlines are extended for large writes, and while other writes are completing. Set `is_busy` while
+        Deadlines are extended for large writes, and while any writes make progress. Set `is_busy` while
         committed entries are waiting to be applied, to keep proposed or forwarded writes from timing out.
         """
         core = self._core
@@ -308,7 +311,7 @@ class Writes:
             for batch in self.queue.pop_all():
                 batch.reject()
         size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
-        until_ns -= (size_bytes >> 20) * TRANSFER_NS_PER_MB
+        until_ns -= (size_bytes >> 20) * _NS_PER_MB
         if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
             self._reads.mark_behind()
             self._give_up()

@@ -50,6 +50,7 @@ class HealthMonitor:
         retention: LogRetention,
     ) -> None:
         self._group = group
+        self._node_id = links.node_id
         self._store = store
         self._retention = retention
         self._disk = disk
@@ -82,6 +83,8 @@ class HealthMonitor:
         self._disk.on_tick(now_ns)
         self._slow_disk.on_tick(now_ns, report)
         self._commits.on_tick(now_ns, is_leader=group.is_leader)
+        if self._commits.is_receiving or self._node_id in report.delayed_ids:
+            group.writes.on_progress()
         self._space_monitor.on_tick(report)
         self._starvation.on_tick(now_ns, report)
         self._check_backlog(now_ns)
@@ -120,7 +123,13 @@ class HealthMonitor:
         space = self._space_monitor.space
         priority = faults[0] if faults else Priority.HEALTHY
         has_backlog = core.last_applied < core.commit_index
-        own = PeerHealth(self._slow_disk.sync_ms, has_backlog, space.disk_pressure, space.write_bytes_max)
+        own = PeerHealth(
+            self._slow_disk.sync_ms,
+            has_backlog,
+            space.disk_pressure,
+            space.write_bytes_max,
+            self._commits.is_probing,
+        )
         core.set_health(priority, msgspec.msgpack.encode(own), is_storing=self._commits.is_storing)
         if self._group.is_leader:
             pressure = self._group.writes.disk_pressure
@@ -130,6 +139,7 @@ class HealthMonitor:
                 self._commits.is_stalled,
                 pressure,
                 self._retention.matched_index,
+                self._commits.delayed_ids,
             )
             core.set_group_health(msgspec.msgpack.encode(report))
 
@@ -138,7 +148,8 @@ class HealthMonitor:
         """The monotonic time by which `on_tick` must run, or 0 if it must run on every timer tick."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
-        return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns
+        is_watching = self.leadership.evidence or self._commits.waited_ns
+        return NOW_NS if is_watching else self._clock_drift.check_due_ns
 
     def status(self) -> HealthStatus:
         """Return this node's disk, commit and clock health. The free space may be up to a second stale."""

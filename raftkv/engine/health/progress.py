@@ -41,6 +41,8 @@ _STALLED_TIMEOUTS: Final = 4
 _NORMAL_WAIT_NS: Final = 100_000_000
 #: A partially received message counts as making progress for this long after its last bytes arrived.
 _ARRIVING_NS: Final = 1_000_000_000
+#: This many node ids fit into the 255 bytes of a health report.
+_DELAYED_COUNT_MAX: Final = 40
 
 
 class SlowDiskDetector:
@@ -157,9 +159,12 @@ class CommitStallDetector:
 
     Receiving a message and running an fsync that is not hung both count as progress, so slow links and slow
     disks are not stalls. Time spent waiting for a peer whose event loop is running a long task is excluded.
+
+    Commits are also stalled if a majority forwards writes that never arrive, as with a wrong MTU.
     """
 
     def __init__(self, group: Group, disk: DiskStallDetector, links: Transport) -> None:
+        self._group = group
         self._core = group.core
         self._disk = disk
         self._links = links
@@ -174,6 +179,17 @@ class CommitStallDetector:
         self.limit_ns = max(_STALLED_NS, _STALLED_TIMEOUTS * group.core.election_timeout_ns)
         #: True while this node is receiving or syncing entries.
         self.is_storing = False
+        #: True while this follower is receiving an entry.
+        self.is_receiving = False
+        #: True while this follower sends probes for its forwarded writes.
+        self.is_probing = False
+        #: True if nothing arrives of the writes and probes that a majority is sending to this leader.
+        self._misses_forwards = False
+        #: On the leader: the nodes whose writes are slow but advancing, either to the leader or to a quorum.
+        self.delayed_ids: tuple[int, ...] = ()
+        self._samples = Interval(group.clock, 0.2)
+        #: The quorum that was seen advancing since `delayed_ids` was last set, if any.
+        self._advancing_ids: set[int] = set()
 
     @property
     def is_stalled(self) -> bool:
@@ -189,21 +205,25 @@ class CommitStallDetector:
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
         is_following = not is_leader and core.leader_id != NOBODY
-        is_receiving = is_following and self._sample_arrival(core.leader_id, now_ns)
-        self.is_storing = is_receiving or (self._disk.is_syncing and not self._disk.is_stalled)
+        self.is_receiving = is_following and self._sample_arrival(core.leader_id, now_ns)
+        self.is_storing = self.is_receiving or (self._disk.is_syncing and not self._disk.is_stalled)
+        self.is_probing = now_ns - self._group.forwarder.outbox.probed_ns < _ARRIVING_NS
+        if is_leader and self._samples.maybe_advance():
+            self._sample_forwarding(now_ns)
 
-        if not (is_leader and self._commit_index == core.commit_index < core.last_index):
+        is_waiting = self._misses_forwards or self._commit_index == core.commit_index < core.last_index
+        if not (is_leader and is_waiting):
             self._commit_index = core.commit_index
             self.waited_ns = 0
-        elif self.waited_ns >= _NORMAL_WAIT_NS and core.is_majority(self._sample_advancing(now_ns)):
+        elif self.waited_ns >= _NORMAL_WAIT_NS and core.is_majority(node_ids := self._sample_advancing()):
             self.waited_ns = 0
+            self._advancing_ids = node_ids
         elif not core.awaits_busy_peer:
             was_stalled = self.is_stalled
             self.waited_ns += elapsed_ns
             if self.is_stalled and not was_stalled:
                 log.warning(
-                    "commits are stalled: entry %d has not reached a quorum in %d s, although peers respond",
-                    core.commit_index + 1,
+                    "commits are stalled: writes have not reached a quorum in %d s, although peers respond",
                     self.limit_ns // 1_000_000_000,
                     extra={"event": "commit_stalled"},
                 )
@@ -212,7 +232,8 @@ class CommitStallDetector:
         """True if a leader change might resolve the commit stall.
 
         The responsive followers with usable disks must form a quorum on their own. One of them must also be
-        behind for no known reason, such as a running fsync or a snapshot transfer.
+        behind for no known reason, such as a running fsync or a snapshot transfer, unless their forwarded
+        writes do not arrive.
 
         Otherwise a new leader would stall too, and could not even serve reads (Raft §8).
         """
@@ -220,19 +241,34 @@ class CommitStallDetector:
         peers = [peer for peer in self._core.responsive_voters() if peer.priority not in unable]
         lacking = [peer for peer in peers if peer.match_index < self._core.next_commit_index]
         is_unexplained = any(peer.state != "snapshot" and not peer.is_storing for peer in lacking)
-        return is_unexplained and self._core.is_majority({peer.node_id for peer in peers})
+        is_quorum = self._core.is_majority({peer.node_id for peer in peers})
+        return is_quorum and (is_unexplained or self._misses_forwards)
 
-    def _sample_advancing(self, now_ns: int) -> set[int]:
+    def _sample_forwarding(self, now_ns: int) -> None:
+        """On the leader, determine whose writes are advancing, and whose forwarded writes do not arrive."""
+        core = self._core
+        sending_ids = {node_id for node_id in core.peers if self._sample_arrival(node_id, now_ns)}
+        self.delayed_ids = tuple(sorted(sending_ids | self._advancing_ids)[:_DELAYED_COUNT_MAX])
+        self._advancing_ids = set()
+        silent_ids = {
+            peer.node_id
+            for peer in core.responsive_voters()
+            if decode_report(PeerHealth, peer.health).is_probing
+            if now_ns - self._group.forwarded_ns.get(peer.node_id, 0) > _ARRIVING_NS // 2
+        }
+        self._misses_forwards = core.is_majority(silent_ids - sending_ids)
+
+    def _sample_advancing(self) -> set[int]:
         """Return the voters that have the next entry to commit, or are making progress toward it."""
+        if self._misses_forwards:
+            return set()
         core = self._core
         index = core.next_commit_index
         node_ids = {core.leader_id} if core.persisted_index >= index or self.is_storing else set()
         for peer in self._core.responsive_voters():
-            # A follower's acknowledgment may be queued behind a large forwarded write.
-            is_sending = self._sample_arrival(peer.node_id, now_ns)
             has_advanced = peer.match_index > self._match_indexes.get(peer.node_id, 0)
             self._match_indexes[peer.node_id] = peer.match_index
-            if peer.match_index >= index or has_advanced or peer.is_storing or is_sending:
+            if peer.match_index >= index or has_advanced or peer.is_storing:
                 node_ids.add(peer.node_id)
         return node_ids
 

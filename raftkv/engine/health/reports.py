@@ -44,6 +44,8 @@ class PeerHealth(msgspec.Struct, array_like=True):
     disk_pressure: DiskPressure = DiskPressure.NONE
     #: The largest write that fits on the follower's disk.
     write_bytes_max: int = sys.maxsize
+    #: True while the follower sends probes, because its forwarded writes have no result.
+    is_probing: bool = False
 
 
 class GroupHealth(msgspec.Struct, array_like=True):
@@ -56,6 +58,8 @@ class GroupHealth(msgspec.Struct, array_like=True):
     disk_pressure: DiskPressure = DiskPressure.NONE
     #: All members have the log up to this index. The nodes retain the entries after it.
     matched_index: int = 0
+    #: See `CommitStallDetector.delayed_ids`.
+    delayed_ids: tuple[int, ...] = ()
 
 
 _Report = TypeVar("_Report", PeerHealth, GroupHealth)

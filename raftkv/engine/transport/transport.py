@@ -40,18 +40,13 @@ from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.rpc import call_within
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.raft.codec import encode
-from raftkv.raft.types import (
-    AppendEntries,
-    AppendEntriesReply,
-    Forward,
-    Message,
-    ProtocolError,
-)
+from raftkv.raft.types import AppendEntries, Forward, ForwardProbe, Message, ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: All other messages use the urgent channel.
-_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward)
+#: These can be large, or must not overtake the large ones. All other messages use the urgent channel, so that
+#: no acknowledgement waits behind data.
+_BULK_MESSAGES = (AppendEntries, Forward, ForwardProbe)
 _OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
 
 
@@ -364,9 +359,9 @@ class Transport:
             if peer.urgent.is_up and peer.urgent.listener is not None
         )
 
-    def incomplete_bytes(self, node_id: int) -> int:
-        """Return how many bytes have arrived of the log replication message that a peer is sending, or 0."""
-        return self._listener.incomplete_bytes(node_id, Channel.BULK)
+    def incomplete_bytes(self, node_id: int, channel: Channel = Channel.BULK) -> int:
+        """Return how many bytes have arrived of the message that a peer is sending on `channel`, or 0."""
+        return self._listener.incomplete_bytes(node_id, channel)
 
     def discard_unsent(self, node_id: int) -> None:
         """Discard the forwarded writes that have not reached a node yet, by resetting their connection."""

@@ -16,6 +16,8 @@ from raftkv.raft.types import (
     Entry,
     EntryKind,
     Forward,
+    ForwardGap,
+    ForwardProbe,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -45,6 +47,8 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(TimeoutNow, *ENVELOPE),
     st.builds(TransferRequest, *ENVELOPE),
     st.builds(Forward, *ENVELOPE, U64, U64.filter(bool), st.binary()),
+    st.builds(ForwardProbe, *ENVELOPE, U64, U64, U64, U64),
+    st.builds(ForwardGap, *ENVELOPE, U64, U64, U64),
     st.builds(ReadIndexRequest, *ENVELOPE, U64),
     st.builds(ReadIndexReply, *ENVELOPE, U64, U64, U64),
 )

@@ -15,7 +15,7 @@ from raftkv.engine.group.batch import (
 )
 from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox
 from raftkv.engine.group.pending import BatchResult, PendingBatch, WriteQueue
-from raftkv.raft.types import Forward
+from raftkv.raft.types import Forward, ForwardProbe
 from tests.unit.engine.group.queues import Sink, add, new_queue
 
 INCARNATION = 77
@@ -33,7 +33,7 @@ def batch_of(*names: bytes, deadline_ns: int = 1000) -> PendingBatch:
 
 
 def forward(outbox: ForwardOutbox, batch: PendingBatch, term: int = 5) -> Forward:
-    return outbox.forward(batch, term=term, to=1, now_ns=0)
+    return outbox.forward(batch, term=term, to=1)
 
 
 def answer_to(message: Forward) -> Answer:
@@ -43,7 +43,7 @@ def answer_to(message: Forward) -> Answer:
 
 
 def answered(outbox: ForwardOutbox, *answers: Answer, term: int = 5) -> list[BatchResult]:
-    return outbox.on_applied(term, list(answers), lambda answer: answer.replies, 0)
+    return outbox.on_applied(term, list(answers), lambda answer: answer.replies)
 
 
 def applied(outbox: ForwardOutbox, *forwards: Forward, term: int = 5) -> list[BatchResult]:
@@ -130,46 +130,39 @@ def test_an_entry_of_a_later_term_means_that_open_batches_were_not_done() -> Non
     assert applied(outbox, again, term=6) == [BatchResult(one, [b"a"], [])]
 
 
-def test_unacknowledged_batches_are_resent() -> None:
-    """The message may be lost, or the leader may have had no space."""
+def next_probe(outbox: ForwardOutbox) -> ForwardProbe:
+    probe = outbox.probe(to=1, now_ns=max(0, outbox.probed_ns) + SECOND_NS)
+    assert probe is not None
+    return probe
+
+
+def resent_after(probe: ForwardProbe, outbox: ForwardOutbox, inbox: ForwardInbox) -> list[Forward]:
+    if gap := inbox.gap_before(probe):
+        outbox.on_gap(gap)
+    return outbox.resend(to=1)
+
+
+def test_a_waiting_origin_probes_five_times_a_second() -> None:
     outbox = ForwardOutbox(2, INCARNATION)
-    first = forward(outbox, batch_of(b"a"))
-    second = outbox.forward(batch_of(b"b"), term=5, to=1, now_ns=150_000_000)
-    assert outbox.resend(term=5, to=1, now_ns=199_999_999) == []
-    assert outbox.resend(term=6, to=3, now_ns=200_000_000) == [], "not to another leader"
-    assert outbox.resend(term=5, to=1, now_ns=200_000_000) == [first, second]
-    assert outbox.resend(term=5, to=1, now_ns=200_000_001) == []
-    applied(outbox, first)
-    outbox.on_applied(5, [], lambda answer: answer.replies, 300_000_000)
-    assert outbox.resend(term=5, to=1, now_ns=400_000_000) == [second]
+    forward(outbox, batch_of(b"a"))
+    assert [ms for ms in range(500) if outbox.probe(to=1, now_ns=ms * 1_000_000)] == [200, 400]
 
 
-def test_a_large_batch_gets_time_to_arrive_before_it_is_sent_again() -> None:
-    """Copies of 15 MB, five times a second, overloaded links: most writes were answered -UNKNOWN."""
-    outbox = ForwardOutbox(2, INCARNATION)
-    first = forward(outbox, batch_of(bytes(15 << 20)))
-    assert outbox.resend(term=5, to=1, now_ns=3_199_999_999) == []
-    assert outbox.resend(term=5, to=1, now_ns=3_200_000_000) == [first]
+@pytest.mark.parametrize("arrived_count", range(4))
+def test_only_the_batches_that_the_leader_lacks_are_resent(arrived_count: int) -> None:
+    outbox, inbox = ForwardOutbox(2, INCARNATION), ForwardInbox()
+    forwards = [forward(outbox, batch_of(b"a")) for _ in range(3)]
+    for each in forwards[:arrived_count]:
+        inbox.take(each)
+    assert resent_after(next_probe(outbox), outbox, inbox) == forwards[arrived_count:]
 
 
-def test_a_retransmission_is_bounded() -> None:
-    """About a megabyte, but at least one batch."""
-    outbox = ForwardOutbox(2, INCARNATION)
-    forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(4)]
-    assert outbox.resend(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
-
-
-@pytest.mark.parametrize(("applied_count", "repeated_count"), [(0, 0), (1, 9), (2, 0)])
-def test_all_batches_are_sent_again_if_only_the_repeated_one_was_applied(
-    applied_count: int, repeated_count: int
-) -> None:
-    outbox = ForwardOutbox(2, INCARNATION)
-    forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(10)]
-    assert outbox.resend(term=5, to=1, now_ns=2_000_000_000) == forwards[:1]
-    answers = [Answer(Origin(2, INCARNATION, each.number), [b"OK"]) for each in forwards[:applied_count]]
-    outbox.on_applied(5, answers, lambda answer: answer.replies, 2_000_000_000)
-    assert outbox.resend(term=5, to=1, now_ns=2_200_000_000) == forwards[1 : 1 + repeated_count]
-    assert outbox.resend(term=5, to=1, now_ns=2_400_000_000) == [], "they get time to arrive"
+def test_probes_that_were_ahead_of_a_second_copy_cause_no_third() -> None:
+    outbox, inbox = ForwardOutbox(2, INCARNATION), ForwardInbox()
+    lost = forward(outbox, batch_of(b"a"))
+    probes = [next_probe(outbox), next_probe(outbox)]
+    assert [resent_after(probe, outbox, inbox) for probe in probes] == [[lost], []]
+    assert resent_after(next_probe(outbox), outbox, inbox) == [lost], "the second copy was lost too"
 
 
 def test_an_empty_batch_replaces_abandoned_batches() -> None:
@@ -183,25 +176,13 @@ def test_an_empty_batch_replaces_abandoned_batches() -> None:
         batch.time_out()
     assert not outbox.is_overdue(200)
     assert outbox.size_bytes < 100
-    assert outbox.resend(term=5, to=1, now_ns=1_000_000_000) == [], "no client waits for them"
+    assert outbox.probe(to=1, now_ns=SECOND_NS) is None, "no client waits for them"
     third = forward(outbox, batch_of(b"b"))
-    empty, *rest = outbox.resend(term=5, to=1, now_ns=1_000_000_000)
+    empty, *rest = resent_after(next_probe(outbox), outbox, inbox)
     assert rest == [third]
     assert inbox.take(empty) == ForwardedBatch([], [], [])
     assert [inbox.take(original) for original in originals] == [None, None]
     assert inbox.take(third) == decode_batch(third.payload)
-
-
-def test_no_keepalive_overtakes_a_cancellation() -> None:
-    """The leader would resume the canceled batches."""
-    outbox = ForwardOutbox(2, INCARNATION)
-    forward(outbox, batch_of(b"a"))
-    outbox.cancel_in_flight()
-    cancellation = outbox.cancellation(1)
-    forward(outbox, batch_of(b"b"))
-    assert outbox.keep_alive(to=1, real_ns=SECOND_NS) is None
-    applied(outbox, cancellation)
-    assert outbox.keep_alive(to=1, real_ns=SECOND_NS) is not None
 
 
 def test_nothing_remains_of_a_lost_cancellation() -> None:
@@ -324,8 +305,8 @@ class Leader:
         self.inbox, self.queue = ForwardInbox(), new_queue()
         self._now_ns = 0
 
-    def receive(self, sent: Forward) -> None:
-        batch = self.inbox.take(sent)
+    def receive(self, sent: Forward | ForwardProbe) -> None:
+        batch = self.inbox.take(sent) if isinstance(sent, Forward) else None
         self.inbox.on_contact(sent, self.queue)
         if batch is not None:
             origin = Origin(sent.sender, sent.incarnation, sent.number)
@@ -348,14 +329,13 @@ def test_only_the_current_writes_of_the_unresponsive_follower_are_parked() -> No
     assert take_names(queue) == [b"other"]
 
 
-@pytest.mark.parametrize(("contact", "names"), [("keepalive", [b"a"]), ("next", [b"a", b"b"]), ("gap", [])])
+@pytest.mark.parametrize(("contact", "names"), [("probe", [b"a"]), ("next", [b"a", b"b"]), ("gap", [])])
 def test_parked_writes_run_once_and_first_when_their_origin_responds(
     contact: str, names: list[bytes]
 ) -> None:
     leader, outbox = Leader(), ForwardOutbox(2, INCARNATION)
     first, second, third = [forward(outbox, batch_of(name)) for name in (b"a", b"b", b"c")]
-    sent = {"keepalive": outbox.keep_alive(to=1, real_ns=SECOND_NS), "next": second, "gap": third}[contact]
-    assert sent is not None
+    sent = {"probe": next_probe(outbox), "next": second, "gap": third}[contact]
     leader.receive(first)
     for _ in range(2):
         leader.pass_second()
@@ -363,6 +343,30 @@ def test_parked_writes_run_once_and_first_when_their_origin_responds(
         leader.receive(sent)
         leader.receive(sent)
     assert take_names(leader.queue) == names
+
+
+def test_a_probe_behind_a_lost_cancellation_resumes_nothing() -> None:
+    leader, outbox = Leader(), ForwardOutbox(2, INCARNATION)
+    leader.receive(forward(outbox, batch_of(b"a")))
+    leader.pass_second()
+    outbox.cancel_in_flight()
+    forward(outbox, batch_of(b"b"))
+    leader.receive(next_probe(outbox))
+    assert not leader.queue.has_any
+
+
+def test_a_leader_that_has_dropped_writes_asks_for_nothing_before_their_cancellation() -> None:
+    leader, outbox = Leader(), ForwardOutbox(2, INCARNATION)
+    leader.receive(forward(outbox, batch_of(b"a")))
+    leader.pass_second()
+    leader.inbox.limit_parked(silence_ns_max=0, bytes_max=0)
+    leader.receive(forward(outbox, batch_of(b"b")))
+    assert resent_after(next_probe(outbox), outbox, leader.inbox) == []
+    outbox.cancel_in_flight()
+    forward(outbox, batch_of(b"c"))
+    for each in resent_after(next_probe(outbox), outbox, leader.inbox):
+        leader.receive(each)
+    assert take_names(leader.queue) == [b"c"]
 
 
 @pytest.mark.parametrize(("bytes_max", "resumed_ids"), [(20, [2, 3]), (19, [3]), (0, [3])])

@@ -7,7 +7,7 @@ import pytest
 from raftkv.engine.group import batching
 from raftkv.engine.group.batch import ForwardedBatch, SubBatch, encode_batch
 from raftkv.engine.group.forwarding import CANCELLATION
-from raftkv.raft.types import Forward
+from raftkv.raft.types import Forward, ForwardGap, ForwardProbe
 from tests.support.driven.cluster import cut_entries, single_node, three_nodes
 from tests.unit.engine.group.limits import remove_in_small_entries
 
@@ -23,8 +23,12 @@ def test_a_full_leader_accepts_only_cancellations(full: str) -> None:
     proposer.take_forward(Forward(term, 2, 1, 77, 2, payload))
     proposer.take_forward(Forward(term, 3, 1, 77, 1, payload))
     assert queue.forwarded_bytes == len(payload)
+    probe = ForwardProbe(term, 3, 1, 77, 1, 1, 0)
+    assert proposer.on_forward_probe(probe) is None, "a second copy would be ignored too"
     proposer.take_forward(Forward(term, 2, 1, 77, 3, CANCELLATION))
     assert queue.forwarded_bytes == len(CANCELLATION)
+    proposer.limit_to_space(may_add=True, accepts_forwards=True, write_bytes_max=1 << 30)
+    assert proposer.on_forward_probe(probe) == ForwardGap(term, 1, 3, 77, 1, 0)
 
 
 def test_a_quarantined_leader_neither_writes_nor_expires_keys() -> None:

@@ -157,8 +157,8 @@ def test_a_leader_that_can_send_no_entries_steps_down_and_writes_at_followers_wa
 
 
 @pytest.mark.slow
-def test_a_leader_that_gets_no_acknowledgements_steps_down() -> None:
-    """They wait behind forwarded writes that never arrive."""
+def test_a_leader_that_gets_no_forwarded_writes_steps_down() -> None:
+    """Acknowledgements still arrive, so its own writes commit."""
     cluster = SlowCluster()
     cluster.narrow = {(2, 1), (3, 1)}
     clients = [cluster[node_id].connect_standalone() for node_id in (2, 3)]
@@ -167,6 +167,20 @@ def test_a_leader_that_gets_no_acknowledgements_steps_down() -> None:
     cluster[1].ask("SET a 1")
     cluster.run(4800)
     assert [client.replies() for client in clients] == [[b"OK"], [b"OK"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["one narrow link", "pause"])
+def test_a_leader_stays_if_forwarded_writes_wait_for_another_reason(cause: str) -> None:
+    cluster = SlowCluster()
+    if cause == "pause":
+        cluster[1].group.proposer.pause(cluster[1].group.deadline_clock.deadline_ns())
+    else:
+        cluster.narrow = {(2, 1)}
+    for node_id in 2, 3:
+        cluster[node_id].connect_standalone().send(LARGE_WRITE)
+    cluster.run(4800)
+    assert (cluster.term, cluster.stalled_ids()) == (1, [])
 
 
 @pytest.mark.slow
