@@ -52,8 +52,8 @@ class _Requested:
     """A snapshot chunk that is being requested from the leader, or has arrived and awaits earlier chunks."""
 
     chunk: FileRange
-    #: None if the request must be sent (again).
-    asked_ns: int | None = None
+    #: False if the request must be sent (again).
+    is_sent: bool = False
     #: The chunk's data, if it arrived out of order.
     data: bytes | None = None
 
@@ -74,6 +74,10 @@ class _Receiving:
     #: Number of chunks that are being written.
     writing_count: int = 0
     bytes_done: int = 0
+    #: When a request was last sent, or a chunk was last seen arriving. Retries count from this time.
+    progress_ns: int = 0
+    #: The size of the partially received message at the last KeepAlive.
+    incomplete_bytes: int = 0
     #: Number of retries since the last chunk arrived.
     repeats: int = 0
 
@@ -86,6 +90,7 @@ class SnapshotReceiver:
         *,
         limits: TransferLimits,
         send: Send,
+        incomplete_bytes: Callable[[int], int],
         worker: Worker,
         now_ns: Callable[[], int],
         check_offer: Callable[[Offer], Callable[[], IncomingSnapshot]],
@@ -93,11 +98,13 @@ class SnapshotReceiver:
     ) -> None:
         """Create an idle receiver, which does disk I/O on `worker` and replies with `send(node_id, message)`.
 
+        `incomplete_bytes(node_id)` returns how much has arrived of the message that the node is sending.
         `check_offer` validates an offer and returns a job that opens the snapshot's files. Either it or the
         job may raise SnapshotRefused. `on_complete` takes ownership of each verified, durable snapshot.
         """
         self._limits = limits
         self._send = send
+        self._incomplete_bytes = incomplete_bytes
         self._worker = worker
         self._now_ns = now_ns
         self._check_offer = check_offer
@@ -150,7 +157,7 @@ class SnapshotReceiver:
         transfer.last_contact_ns = self._now_ns()
         if not is_repeated:  # the requests may have gone to another leader
             for each in transfer.asked.values():
-                each.asked_ns = None
+                each.is_sent = False
         self._reply(offer, KeepAlive(offer.snapshot_id, transfer.bytes_done))
         self._pump(transfer)
 
@@ -172,7 +179,7 @@ class SnapshotReceiver:
         if len(chunk.data) != asked.chunk.length or not chunk.is_intact:
             return  # retried only after a delay, since the corruption may be permanent
         asked.data = bytes(chunk.data)
-        transfer.last_contact_ns = self._now_ns()
+        transfer.last_contact_ns = transfer.progress_ns = self._now_ns()
         transfer.repeats = 0
         files = transfer.files
         assert files is not None, "a chunk arrived before the files were opened"
@@ -185,7 +192,7 @@ class SnapshotReceiver:
             self._run(transfer, write, partial(self._on_written, transfer, each.chunk.length))
 
     def on_tick(self) -> None:
-        """Resend overdue chunk requests, and abandon the transfer if the leader stays unresponsive."""
+        """Repeat the requests if no chunk arrives, and abandon the transfer if the leader stays silent."""
         transfer = self._transfer
         if transfer is None:
             return
@@ -195,6 +202,14 @@ class SnapshotReceiver:
             transfer.last_contact_ns = now_ns
             return
         offer = transfer.offer
+        if incomplete_bytes := self._incomplete_bytes(offer.leader_id):
+            # Until this message is complete or its connection closes, a second copy would queue behind it.
+            transfer.progress_ns = now_ns
+            is_keepalive_due = now_ns - transfer.last_contact_ns >= self._limits.retry_ms * _MS // 2
+            if is_keepalive_due and incomplete_bytes != transfer.incomplete_bytes:
+                transfer.incomplete_bytes = incomplete_bytes
+                transfer.last_contact_ns = now_ns
+                self._reply(offer, KeepAlive(offer.snapshot_id, transfer.bytes_done))
         # Allow for the time that the leader needs to send a full window at its rate limit.
         window_bytes = self._window_chunks(offer) * offer.chunk_bytes
         window_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
@@ -202,12 +217,10 @@ class SnapshotReceiver:
             self._stop(f"node {offer.leader_id} stopped responding")
             return
         pause_ns = (self._limits.retry_ms * _MS + window_ns) << min(transfer.repeats, _DOUBLINGS_MAX)
-        overdue = [
-            each for each in missing if each.asked_ns is not None and now_ns - each.asked_ns >= pause_ns
-        ]
-        for each in overdue:
-            each.asked_ns = None
-        transfer.repeats += bool(overdue)
+        if now_ns - transfer.progress_ns >= pause_ns and any(each.is_sent for each in missing):
+            transfer.repeats += 1
+            for each in missing:
+                each.is_sent = False
         self._pump(transfer)
 
     # -- the transfer -----------------------------------------------------------------------
@@ -250,11 +263,12 @@ class SnapshotReceiver:
                 break
             transfer.asked[chunk.name, chunk.offset] = _Requested(chunk)
         for (name, offset), each in transfer.asked.items():
-            if each.asked_ns is None and each.data is None:
+            if not each.is_sent and each.data is None:
                 want = ChunkRequest(offer.snapshot_id, name, offset, each.chunk.length, transfer.bytes_done)
                 if not self._reply(offer, want):
                     return
-                each.asked_ns = self._now_ns()
+                each.is_sent = True
+                transfer.progress_ns = self._now_ns()
         if not transfer.asked and not transfer.writing_count:
             transfer.is_busy = True
             self._run(transfer, transfer.files.finish, partial(self._on_verified, transfer, transfer.files))

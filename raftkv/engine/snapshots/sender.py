@@ -1,6 +1,6 @@
 """Offers a snapshot to followers or to a backup client, and sends the chunks that they request.
 
-    offer()      -> Offer, repeated until the follower responds
+    offer()      -> Offer, repeated with backoff until the follower responds
     ChunkRequest -> the follower's queue -> (rate limit) -> read on the worker -> (backpressure) -> Chunk
 
 The follower tracks which bytes are missing, and requests lost chunks again.
@@ -172,12 +172,17 @@ class SnapshotSender:
                 self._end(transfer, f"node {transfer.to} stopped responding")
                 continue
             self._send_ready(transfer)
-            # A follower with pending chunk requests has already received the offer.
-            last_contact_ns = now_ns if transfer.wants else transfer.alive_ns
-            offered_ns = transfer.offered_ns
-            if offered_ns is None or now_ns - max(last_contact_ns, offered_ns) >= self._limits.retry_ms * _MS:
+            if self._is_offer_due(transfer, now_ns):
                 self._send_offer(transfer)
         self._pump()
+
+    def _is_offer_due(self, transfer: _Sending, now_ns: int) -> bool:
+        """True if the offer must be sent. While the follower is silent, the delay doubles with each copy."""
+        if transfer.offered_ns is None:
+            return True
+        delay_ns = self._limits.retry_ms * _MS + 2 * max(0, transfer.offered_ns - transfer.alive_ns)
+        # A follower with pending chunk requests has already received the offer.
+        return not transfer.wants and now_ns - transfer.alive_ns >= delay_ns
 
     def _pump(self) -> None:
         """Queue disk reads for requested chunks, up to the rate limit and the read-ahead limit."""

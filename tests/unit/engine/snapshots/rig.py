@@ -234,6 +234,7 @@ class Rig:
             send=lambda to, message: self.links[node_id, to].send(encode(message)),
             worker=self.disks[node_id],  # type: ignore[arg-type]
             now_ns=self.clock.now_ns,
+            incomplete_bytes=lambda _: 0,
             check_offer=self.disks[node_id].check_offer,
             on_complete=lambda incoming: self.completed[node_id].append(incoming.files),  # type: ignore[attr-defined]
         )

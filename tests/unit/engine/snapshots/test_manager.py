@@ -89,6 +89,7 @@ class Side:
             group_log=self.log,
             clock=self.clock,
             send=lambda _, body: self.sent.append(body) or True,  # type: ignore[func-returns-value]
+            incomplete_bytes=lambda _: 0,
             loop=SimpleNamespace(  # type: ignore[arg-type]
                 start_worker=lambda _name: self.jobs,
                 call_soon_threadsafe=lambda callback: callback(),

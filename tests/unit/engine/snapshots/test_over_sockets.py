@@ -13,6 +13,7 @@ from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, decode, encod
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.storage.errors import SnapshotErrorCode
+from raftkv.engine.transport.handshake import SNAPSHOT
 from tests.unit.engine.snapshots.rig import Disk, Files, Jobs, MemorySource
 from tests.unit.engine.transport.loopback import LOOPS, Net, Node, eventually, run_with
 
@@ -42,6 +43,7 @@ class Ends:
             send=lambda to, message: second.transport.send_snapshot(to, encode(message)),
             worker=disk,
             now_ns=time.monotonic_ns,
+            incomplete_bytes=lambda node_id: second.transport.incomplete_bytes(node_id, SNAPSHOT),
             check_offer=disk.check_offer,
             on_complete=lambda incoming: self.completed.append(incoming.files),  # type: ignore[attr-defined]
         )
