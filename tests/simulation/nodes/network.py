@@ -99,10 +99,10 @@ class Network:
             if host in ends and (not peers or ends <= {host, *peers}):
                 each.reset()
 
-    def black_hole(self, host: Host) -> None:
+    def black_hole(self, host: Host, *, is_saturated_only: bool = False) -> None:
         """Silence a host's open connections forever, without closing them, as a proxy can. New ones work."""
         for each in self._sockets:
-            if host in (each.host, each.peer.host):
+            if host in (each.host, each.peer.host) and (each.peer._is_window_full or not is_saturated_only):
                 each.is_black_hole = True
 
     def register(self, name: str) -> str:
