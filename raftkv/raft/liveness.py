@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.raft.progress import Progress
+from raftkv.raft.progress import SNAPSHOT, Progress
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.state import NS_PER_MS, LeaderState, RaftState
 from raftkv.raft.types import NOBODY, Busy
@@ -29,6 +29,8 @@ from raftkv.raft.types import NOBODY, Busy
 _LATE_TICK_NS: Final = 100_000_000
 #: This much of a late tick still counts, so that a leader whose ticks are all late detects quorum loss.
 _COUNTED_NS: Final = 50_000_000
+#: A follower that stores nothing stops counting after this time plus an election timeout.
+_STUCK_NS: Final = 3_000_000_000
 
 
 def stalled_ns_of(tick_gap_ns: int) -> int:
@@ -122,6 +124,29 @@ def is_responsive(state: RaftState, progress: Progress) -> bool:
     """True if a message from the follower arrived within the last election timeout."""
     last_contact_ns = progress.last_contact_ns
     return last_contact_ns is not None and state.now_ns - last_contact_ns < state.election_timeout_ns
+
+
+def is_replicating(state: RaftState, progress: Progress) -> bool:
+    """True if the follower stores new entries, however slowly, so that a quorum can rely on it.
+
+    The cluster status, drains, membership changes and the choice of a successor all use this definition.
+    Heartbeats are not enough: for example, a path with a wrong MTU delivers them but drops entries.
+    """
+    is_stuck = progress.stuck_ns >= _STUCK_NS + state.election_timeout_ns
+    return is_responsive(state, progress) and progress.state is not SNAPSHOT and not is_stuck
+
+
+def track_stuck_followers(state: RaftState, stalled_ns: int) -> None:
+    """Leader: add the time since the last tick, except for a local stall, to `Progress.stuck_ns`.
+
+    Receiving only pauses the count, because a faulty link may deliver the start of an entry again and again.
+    """
+    leader = state.leading()
+    elapsed_ns = max(0, state.now_ns - leader.ticked_ns - stalled_ns)
+    leader.ticked_ns = state.now_ns
+    for progress in leader.progresses.values():
+        if progress.match_index < state.log.commit_index and not progress.is_storing:
+            progress.stuck_ns += elapsed_ns
 
 
 def inactive_since_ns(leader: LeaderState, progress: Progress) -> int:

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Final
 
-from raftkv.raft.liveness import is_responsive
-from raftkv.raft.progress import REPLICATE, SNAPSHOT, Progress
+from raftkv.raft.liveness import is_replicating
+from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import RaftState, Transfer
 from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferRequest
 
@@ -107,6 +107,6 @@ def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequen
         progress
         for progress in state.leading().progresses.values()
         if progress.node_id in candidates and progress.node_id in state.membership.voters
-        if is_responsive(state, progress) and progress.state is not SNAPSHOT and not progress.refuses_transfer
+        if is_replicating(state, progress) and not progress.refuses_transfer
     ]
     return max(able, key=rank).node_id if able else NOBODY

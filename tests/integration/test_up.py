@@ -168,7 +168,7 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
             up.line_with(f"node {victim['id']} is unreachable")
         gap = up.status()["nodes"][victim["id"] - 1]
         known = {"id": victim["id"], "address": victim["address"], "reachable": False}
-        known |= {"suffrage": "voter", "is_inconsistent": False}
+        known |= {"suffrage": "voter", "is_inconsistent": False, "is_replication_stalled": False}
         known |= {"state": "unreachable", "is_partitioned": False, "is_commit_stalled": False}
         del gap["clock_error_ms"]  # the leader keeps the last reading for a while
         assert gap == dict.fromkeys(gap) | known

@@ -30,7 +30,7 @@ DISK_TEXTS: Final[Mapping[str | None, str]] = {
     "slow": "has a much slower disk than the other nodes",
 }
 REFUSAL_LABELS: Final = {"maxclients": "at maxclients", "password": "auth failed", "loading": "loading"}
-#: Replication lag above this many entries is reported as a problem.
+#: Replication lag above this many entries is a problem if it keeps the node from serving requests.
 _LAG_MAX: Final = 1000
 #: Backup lag above this threshold is reported as a note, not a problem, because clients are not affected.
 _BACKUP_LAG_MS_MAX: Final = 60_000
@@ -46,7 +46,7 @@ _COPIED_FIELDS: Final = (
         "memory_bytes",
         "clients_count",
     ),
-    "is_commit_stalled",
+    *("is_current", "is_commit_stalled"),
 )
 
 
@@ -78,6 +78,7 @@ class NodeSummary:
     is_inconsistent: bool = False
     snapshot_percent: int | None = None
     clock_error_ms: int | None = None
+    is_replication_stalled: bool = False
 
     # See `NodeReport`.
     role: str | None = None
@@ -85,6 +86,7 @@ class NodeSummary:
     commit_index: int | None = None
     applied_index: int | None = None
     last_index: int | None = None
+    is_current: bool | None = None
     is_commit_stalled: bool = False
     disk: str | None = None
     disk_free_bytes: int | None = None
@@ -302,7 +304,8 @@ def _failure_tolerance(latest: NodeReport, nodes: list[NodeSummary]) -> int:
     storing = [
         node
         for node in nodes
-        if node.reachable and not (node.is_partitioned or node.is_commit_stalled)
+        if node.reachable
+        and not (node.is_partitioned or node.is_commit_stalled or node.is_replication_stalled)
         if node.disk not in ("low", "stalled")
     ]
     intact_count = sum(
@@ -327,6 +330,7 @@ def _summary_of(
         is_inconsistent=member.is_inconsistent,
         snapshot_percent=member.snapshot_percent,
         clock_error_ms=member.clock_error_ms,
+        is_replication_stalled=member.is_replication_stalled,
     )
     if report is not None:
         node = replace(
@@ -371,7 +375,9 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
         faults.append(("partitioned", "is disconnected from the leader"))
     elif node.is_commit_stalled:
         faults.append(("commits stalled", "reports stalled commits"))
-    if node.lag is not None and node.lag > _LAG_MAX and not node.corruption:
+    elif node.is_replication_stalled:
+        faults.append(("not replicating", "is not storing new entries"))
+    elif node.lag is not None and node.lag > _LAG_MAX and not (node.is_current or node.corruption):
         faults.append(("lagging", f"is {node.lag} entries behind"))
     if node.disk in DISK_TEXTS:
         faults.append((f"disk {node.disk}", DISK_TEXTS[node.disk]))

@@ -29,6 +29,8 @@ class MemberReport(Struct, array_like=True):
     is_inconsistent: bool
     snapshot_percent: int | None
     clock_error_ms: int | None
+    #: True if the member responds to the leader, but stores no new entries; see `liveness.is_replicating`.
+    is_replication_stalled: bool
 
 
 #: Display names for the `ClientPorts` fields that applications use.

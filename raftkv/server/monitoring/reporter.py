@@ -48,6 +48,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
     health = probe.engine.health.status()
     process = probe.process()
     heard = [status.myself, *status.responsive_peers(config.election_timeout_ms)] if status.is_leader else []
+    stalled_ids = {peer.node_id for peer in raft.peers if peer.is_responsive and not peer.is_replicating}
     members = [
         MemberReport(
             member.node_id,
@@ -61,6 +62,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
             is_inconsistent=member.is_inconsistent,
             snapshot_percent=None if member.snapshot is None else member.snapshot.percent,
             clock_error_ms=member.clock_error_ms,
+            is_replication_stalled=member.node_id in stalled_ids,
         )
         for member in status.members
     ]

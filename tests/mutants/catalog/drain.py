@@ -109,7 +109,7 @@ MUTANTS = (
     ),
     Mutant(
         "removal_relies_on_a_drained_node",
-        edited(reconfiguration._check_majority_is_active, "stopping.union(unreachable)", "unreachable"),
+        edited(reconfiguration._check_majority_is_active, "stopping.union(missing)", "missing"),
         killed_by=f"{_TESTS}::test_a_removal_does_not_rely_on_a_drained_node",
         failure=_FAILURE,
     ),

@@ -11,7 +11,7 @@ from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector, StarvationDetector
-from raftkv.raft import lost_state, replication
+from raftkv.raft import liveness, lost_state, replication
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 from tests.support.driven.links import Links
 
@@ -103,6 +103,11 @@ MUTANTS = (
         "arriving_bytes_are_no_progress",
         returning(Links, "incomplete_bytes", 0),
         killed_by=f"{_PROGRESS}::test_a_large_entry_that_is_still_arriving_causes_no_leader_change[1]",
+    ),
+    Mutant(
+        "stuck_voter_counts",
+        returning(liveness, "track_stuck_followers", None),
+        killed_by=f"{_PROGRESS}::test_no_drain_removal_or_transfer_relies_on_a_stuck_voter",
     ),
     Mutant(
         "stalled_leader_never_steps_down",

@@ -56,7 +56,7 @@ MUTANTS = [
     # The cluster loses its quorum when the drained voter stops.
     Mutant(
         "membership_change_counts_on_drained_voters",
-        edited(reconfiguration._check_majority_is_active, "stopping.union(unreachable)", "unreachable"),
+        edited(reconfiguration._check_majority_is_active, "stopping.union(missing)", "missing"),
         killed_by="simulation/test_drain.py::test_a_removal_does_not_rely_on_a_drained_node",
     ),
     # Replicas differ after disks were rolled back and a term was used twice.

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
-from raftkv.server.monitoring import health
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import corrupt_and_read, fill, until_status_says
 from tests.simulation.nodes.world import World, scenario
@@ -40,16 +40,15 @@ async def test_any_one_node_shows_the_health_of_the_cluster(world: World) -> Non
 
 @pytest.mark.slow
 @scenario
-async def test_writes_during_a_connection_timeout_are_not_lag(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(health, "_LAG_MAX", 10)
+async def test_writes_during_a_connection_timeout_are_not_lag(world: World) -> None:
     leader, follower, other = await world.bootstrap()
-    summary = asyncio.create_task(summary_at(world, follower, [leader, other]))
-    while not summary.done():
+    host = world.add("laptop", [])
+    world.network.cut([host], [leader, other])
+    status = asyncio.create_task(world.cli("status", "--json", node=follower, on=host))
+    while not status.done():
         await world.write(leader)
         await asyncio.sleep(0.05)
-    assert summary.result().startswith("Healthy")
+    assert max(node["lag"] for node in json.loads(status.result().stdout)["nodes"]) <= 10
 
 
 @pytest.mark.slow

@@ -311,7 +311,9 @@ def test_no_change_to_voters_without_a_live_majority() -> None:
     node.wait(TIMEOUT_MS - 1)
     node.step(HeartbeatReply(1, 2, 1, 1))
     node.tick_after(1)
-    with pytest.raises(ChangeRefused, match=r"the new voters 1, 3 would have no quorum \(unreachable: 3\)"):
+    with pytest.raises(
+        ChangeRefused, match=r"the new voters 1, 3 would have no quorum \(not replicating: 3\)"
+    ):
         node.change(RemoveMember(2))
     node.change(RemoveMember(3))
 

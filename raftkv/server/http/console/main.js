@@ -61,7 +61,7 @@ function showShards({ shard: own, shards = [], migrations = [] }) {
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
     const activity = view.activity.find(({ id }) => id === node.id);
-    const isOut = !node.reachable || node.corruption || node.is_partitioned;
+    const isOut = !node.reachable || node.corruption || node.is_partitioned || node.is_replication_stalled;
     return row(
       ["kind", `${node.id} `, make("small", "", node.id === view.node_id ? "this node" : "")],
       [isOut ? "failed" : node.id === view.leader ? "leader" : "", node.state],

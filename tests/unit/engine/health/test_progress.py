@@ -9,7 +9,8 @@ import pytest
 from raftkv.engine.transport.transport import _BULK_MESSAGES
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Busy
-from raftkv.server.monitoring.health import assess_group
+from raftkv.server.monitoring.health import GroupStatus, assess_group
+from raftkv.server.monitoring.metrics import render_metrics
 from raftkv.server.monitoring.reporter import node_report
 from tests.support.driven.cluster import Cluster
 from tests.unit.engine.health.disks import fill
@@ -28,6 +29,8 @@ class SlowCluster(Cluster):
         self.delay_ms = 0
         #: The rate of each connection for entries. 0: no limit.
         self.bytes_per_tick = 0
+        #: The receivers that are exempt from that limit.
+        self.nearby_ids: set[int] = set()
         #: Links with a wrong MTU: a large message blocks its connection.
         self.narrow: set[tuple[int, int]] = set()
         self._now_ms = 0
@@ -46,7 +49,7 @@ class SlowCluster(Cluster):
                 if size_bytes > 1400 and (sender, to) in self.narrow:
                     self.incomplete_bytes[sender, to] = 100
                     break
-                if is_bulk and self.bytes_per_tick:
+                if is_bulk and self.bytes_per_tick and to not in self.nearby_ids:
                     if self.incomplete_bytes.setdefault((sender, to), 0) < size_bytes:
                         break
                     del self.incomplete_bytes[sender, to]
@@ -83,6 +86,9 @@ class SlowCluster(Cluster):
     @property
     def term(self) -> int:
         return max(node.core.current_term for node in self.nodes.values())
+
+    def status(self) -> GroupStatus:
+        return assess_group([node_report(node.server.probe) for node in self.nodes.values()], {})
 
     def slow_ids(self) -> list[int]:
         return [each for each, node in self.nodes.items() if node.engine.health.status().is_disk_slow]
@@ -277,6 +283,107 @@ def test_late_replies_are_not_clock_skew(caplog: pytest.LogCaptureFixture) -> No
     cluster.run(3000)
     assert cluster.leader is cluster[1]
     assert "clock" not in caplog.text
+
+
+# -- voters that store no entries ----------------------------------------------------------------
+
+
+def with_stuck_follower() -> SlowCluster:
+    """Return an idle cluster in which node 3 responds to heartbeats, but cannot receive the last entry."""
+    cluster = SlowCluster()
+    cluster.narrow = {(1, 3)}
+    assert cluster[1].ask(LARGE_WRITE) == [b"OK"]
+    cluster.run(5500)
+    return cluster
+
+
+def test_a_voter_adds_no_failure_tolerance_until_it_stores_entries_again() -> None:
+    cluster = with_stuck_follower()
+    status = cluster.status()
+    assert status.summary == "Degraded: 3/3 voters up, cannot tolerate any failures"
+    assert status.problems == ["node 3 is not storing new entries"]
+    assert status.nodes[2].state == "follower, not replicating"
+    assert b"raftkv_failure_tolerance 0" in render_metrics(cluster[1].server.probe, status).splitlines()
+    cluster.narrow.clear()
+    cluster.run(100)
+    assert cluster.status().summary == "Healthy: 3/3 voters up, can tolerate 1 failure"
+
+
+def test_no_drain_removal_or_transfer_relies_on_a_stuck_voter() -> None:
+    cluster = with_stuck_follower()
+    leader = cluster[1]
+    assert str(leader.ask("RAFT DRAIN")[0]).endswith("down, lagging or unhealthy: node 3")
+    assert [str(reply) for reply in leader.ask("RAFT REMOVE 2")] == [
+        "ERR the new voters 1, 3 would have no quorum (not replicating: 3)"
+    ]
+    assert not leader.core.choose_successor({3})
+    leader.ask("RAFT REMOVE 3")
+    assert leader.core.committed_membership.voters == (1, 2)
+
+
+def test_a_few_more_bytes_do_not_make_a_stuck_voter_count() -> None:
+    """Otherwise, each reconnect would reset the alert."""
+    cluster = with_stuck_follower()
+    cluster.incomplete_bytes[1, 3] += 1
+    cluster[3].tick()
+    cluster.run(500)
+    assert cluster[1].core.responsive_voters()[1].is_storing
+    assert cluster.status().failure_tolerance == 0
+
+
+@pytest.mark.slow
+def test_a_former_leader_that_stores_no_entries_adds_no_failure_tolerance() -> None:
+    cluster = SlowCluster()
+    cluster.narrow = {(1, 2), (1, 3), (2, 1), (3, 1)}
+    cluster[1].ask(LARGE_WRITE)
+    cluster.run_until(lambda: cluster.leader is cluster[2])
+    cluster[2].ask(LARGE_WRITE)
+    cluster.count_for(6)
+    status = cluster.status()
+    assert (status.failure_tolerance, status.problems) == (0, ["node 1 is not storing new entries"])
+
+
+@pytest.mark.slow
+def test_a_cluster_is_unavailable_until_its_stuck_followers_recover() -> None:
+    cluster = SlowCluster()
+    cluster.narrow = {(sender, to) for sender in cluster.nodes for to in cluster.nodes}
+    cluster[1].ask(LARGE_WRITE)
+    for _ in range(200):
+        if cluster.status().health == "failed":
+            break
+        cluster.run(100)
+        if cluster.leader is not None:
+            cluster.leader.ask(LARGE_WRITE)
+    assert (cluster.status().health, cluster.status().failure_tolerance) == ("failed", 0)
+    cluster.narrow.clear()
+    cluster.run_until(lambda: cluster.status().health == "ok")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("nearby_ids", [{1, 2}, {1}])
+@pytest.mark.parametrize(("count", "size_bytes"), [(1, 100_000), (100, 1000)])
+def test_voters_behind_slow_links_count_while_they_advance(
+    nearby_ids: set[int], count: int, size_bytes: int
+) -> None:
+    cluster = SlowCluster()
+    cluster.bytes_per_tick = 125
+    cluster.nearby_ids = nearby_ids
+    for number in range(count):
+        cluster[1].ask([b"SET", b"%d" % number, b"x" * size_bytes])
+    for _ in range(14):
+        cluster.run(500)
+        assert cluster.status().summary == "Healthy: 3/3 voters up, can tolerate 1 failure"
+    assert cluster[3].core.last_index < cluster[1].core.last_index
+
+
+def test_a_pause_of_all_nodes_makes_no_voter_look_stuck() -> None:
+    cluster = SlowCluster()
+    cluster.narrow = {(1, 3)}
+    cluster[1].ask(LARGE_WRITE)
+    for node in cluster.nodes.values():
+        node.clock.advance(5000)
+    cluster.run(200)
+    assert (cluster.term, cluster.status().failure_tolerance) == (1, 1)
 
 
 # -- a disk that fills up suddenly ---------------------------------------------------------------

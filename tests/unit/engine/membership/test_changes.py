@@ -226,7 +226,7 @@ def test_a_removal_that_would_lose_quorum_is_rejected() -> None:
     cluster.isolate(3)
     cluster.run(1000)
     assert ask(cluster[1], "RAFT REMOVE 2") == (
-        "ERR the new voters 1, 3 would have no quorum (unreachable: 3)"
+        "ERR the new voters 1, 3 would have no quorum (not replicating: 3)"
     )
 
 

@@ -115,7 +115,7 @@ def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report(
         ({"disk": "stalled"}, 0, "disk stalled", "has a stalled disk"),
         ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is low on disk space"),
         ({"is_commit_stalled": True}, 0, "commits stalled", "reports stalled commits"),
-        ({"applied_index": -1999}, 1, "lagging", "is 2000 entries behind"),
+        ({"applied_index": -1999, "is_current": False}, 1, "lagging", "is 2000 entries behind"),
     ],
 )
 def test_a_fault_of_one_follower_degrades_the_cluster(
@@ -145,6 +145,11 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
             "failed",
             0,
         )
+
+
+def test_lag_is_no_problem_while_the_follower_serves_requests(healthy: list[NodeReport]) -> None:
+    status = assess_group(changed(healthy, {1: {"commit_index": 5000, "applied_index": 5000}}), {})
+    assert summary_of(status) == (HEALTHY, "ok", 1, [])
 
 
 def test_a_group_with_an_unresponsive_leader_is_unavailable(healthy: list[NodeReport]) -> None:
