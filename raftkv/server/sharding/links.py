@@ -2,14 +2,18 @@
 
 A link is a connection to the peer port, so it is protected by the cluster secret and TLS. Each link has at
 most one request in flight. Messages have a 4-byte length prefix.
+
+A request times out only if nothing arrives on its link. While a request is still arriving, or a migration's
+chunk is being replicated, the receiver therefore sends empty messages as keepalives.
 """
 
 from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from functools import partial
-from typing import cast
+from typing import Final, cast
 
 from msgspec import DecodeError
 
@@ -19,7 +23,7 @@ from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.handshake import Address, RefusalCode, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, with_length
-from raftkv.engine.transport.sockets import failure_text, peer_timeout
+from raftkv.engine.transport.sockets import failure_text, peer_timeout, reset_on_close
 from raftkv.raft.types import ProtocolError
 from raftkv.server.sharding.messages import (
     OnRequest,
@@ -28,10 +32,15 @@ from raftkv.server.sharding.messages import (
     RequestFailed,
     Response,
     Sender,
+    Transfer,
     decode_request,
     decode_response,
     encode,
 )
+
+_KEEPALIVE_SECONDS: Final = 0.5
+#: How long `has_slow_request` stays true after a keepalive. It covers the pause between two chunks.
+_SLOW_SECONDS: Final = 10
 
 
 class _Connection(asyncio.Protocol, ABC):
@@ -39,6 +48,7 @@ class _Connection(asyncio.Protocol, ABC):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
+        self.received_bytes = 0
         self._splitter = MessageSplitter(MESSAGE_BYTES_MAX)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -47,15 +57,15 @@ class _Connection(asyncio.Protocol, ABC):
     def connection_lost(self, _exc: Exception | None) -> None:
         self.transport = None
 
-    def send(self, message: tuple[Sender, Request] | Response) -> None:
+    def send(self, message: tuple[Sender, Request] | Response | None) -> None:
+        """Send a message, or a keepalive for None."""
         if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(with_length(encode(message)))
+            self.transport.write(with_length(b"" if message is None else encode(message)))
 
     def data_received(self, data: bytes) -> None:
         self._splitter.feed(data)
-        if (body := self._splitter.take()) is not None:
-            if self._splitter.has_bytes:
-                raise ProtocolError("received overlapping messages from another shard")
+        self.received_bytes += len(data)
+        while (body := self._splitter.take()) is not None:
             self.on_message(body)
 
     @abstractmethod
@@ -77,7 +87,8 @@ class _Outgoing(_Connection):
     def on_message(self, body: bytes) -> None:
         if self._response is None or self._response.done():
             raise ProtocolError("received an unsolicited response from another shard")
-        self._response.set_result(decode_response(body))
+        if body:
+            self._response.set_result(decode_response(body))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -86,29 +97,47 @@ class _Outgoing(_Connection):
 
     def abort(self) -> None:
         if self.transport is not None:
+            reset_on_close(self.transport)  # or the rest of a request would compete with its retry
             self.transport.abort()
 
 
 class _Incoming(_Connection):
-    def __init__(self, on_request: OnRequest, loop: Loop) -> None:
+    def __init__(self, on_request: OnRequest, on_keepalive: Callable[[], None], loop: Loop) -> None:
         super().__init__()
         self._on_request = on_request
+        self._on_keepalive = on_keepalive
         self._loop = loop
-        self._is_response_pending = False
+        #: The type of the request whose response is pending.
+        self._pending: type[Request] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._timer is None and (self._splitter.has_bytes or self._pending is Transfer):
+            self._timer = asyncio.get_running_loop().call_later(_KEEPALIVE_SECONDS, self._keep_alive)
+
+    def _keep_alive(self) -> None:
+        self.send(None)
+        self._on_keepalive()
+        self._timer = None
+        if self._pending is Transfer and self.transport is not None:
+            self._timer = asyncio.get_running_loop().call_later(_KEEPALIVE_SECONDS, self._keep_alive)
 
     def on_message(self, body: bytes) -> None:
         is_unread = self.transport is not None and self.transport.get_write_buffer_size() > 0
-        if self._is_response_pending or is_unread:
+        if self._pending or self._splitter.has_bytes or is_unread:
             raise ProtocolError("another shard sent a request before reading the previous response")
         try:
             sender, request = decode_request(body)
         except DecodeError as error:
             raise ProtocolError(f"invalid request from another shard: {error}") from None
-        self._is_response_pending = True
+        self._pending = type(request)
         self._loop.call_soon(partial(self._on_request, sender, request, self._respond))
 
     def _respond(self, response: Response) -> None:
-        self._is_response_pending = False
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._pending = None
         self.send(response)
 
 
@@ -123,9 +152,17 @@ class PeerLinks:
         #: The open connections without a pending request, by link name.
         self._idle: dict[str, _Outgoing] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._slow_until_s = 0.0
+
+    @property
+    def has_slow_request(self) -> bool:
+        return asyncio.get_running_loop().time() < self._slow_until_s
+
+    def _on_keepalive(self) -> None:
+        self._slow_until_s = asyncio.get_running_loop().time() + _SLOW_SECONDS
 
     def serve(self, on_request: OnRequest) -> None:
-        self._transport.accept_callers(lambda: _Incoming(on_request, self._loop))
+        self._transport.accept_callers(lambda: _Incoming(on_request, self._on_keepalive, self._loop))
 
     def ask(
         self, name: str, address: Address, request: Request, timeout_ms: int, on_response: OnResponse
@@ -144,7 +181,7 @@ class PeerLinks:
             link.abort()
             link = _Outgoing(address)
         try:
-            async with peer_timeout(timeout_ms / 1000):
+            async with peer_timeout(timeout_ms / 1000, lambda: link.received_bytes):
                 if link.transport is None:
                     link = _Outgoing(address)
                     await self._transport.call(address, link)

@@ -179,6 +179,10 @@ def decode_response(data: bytes) -> Response:
 class Links(Protocol):
     """A node's connections to other shards. Callbacks run in a later event loop iteration."""
 
+    @property
+    def has_slow_request(self) -> bool:
+        """True if an incoming request is slow but making progress, or was so a few seconds ago."""
+
     def serve(self, on_request: OnRequest) -> None:
         """Start accepting requests from other shards.
 
@@ -190,7 +194,8 @@ class Links(Protocol):
     ) -> None:
         """Send `request` to the peer `address`, and call `on_response` with the response or `RequestFailed`.
 
-        `name` selects a reusable connection, which must have no other request pending.
+        `name` selects a reusable connection, which must have no other request pending. `timeout_ms` counts
+        from the last progress of the request or its response.
         """
 
     def drop(self, name: str) -> None:

@@ -308,7 +308,7 @@ class Shards:
             self._is_serving_links = True
             self._links.serve(self._on_request)
         self._staleness_detector.advance()
-        self._receiver.advance()
+        self._receiver.advance(has_slow_request=self._links.has_slow_request)
         self._reports.advance()
         self.settings_sync.advance()
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
