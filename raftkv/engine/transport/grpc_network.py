@@ -44,14 +44,16 @@ _SERVICE: Final = "raftkv.v1.Raft"
 _ACCEPTED: Final = "raftkv-accepted"
 #: gRPC has one size limit for members and unauthenticated peers, so it must be low.
 _BATCH_BYTES_MAX: Final = CHUNK_BYTES_MAX
+#: gRPC delivers only whole messages, so a large one would make a slow connection look silent.
+_MESSAGE_BYTES: Final = 64 << 10
 #: The exceptions that gRPC raises for a closed stream.
 _RPC_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", _BATCH_BYTES_MAX + 64),  # with protobuf's header
-    # Detect a dead peer within seconds, as `sockets.tune` does for TCP.
+    # Detect a dead peer within seconds, as `sockets.tune` does for TCP. The ping timeout keeps its default
+    # of a minute, because a ping waits behind the data in a proxy's buffers.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 4000),
-    ("grpc.http2.ping_timeout_ms", 4000),
     ("grpc.http2.max_pings_without_data", 0),
 )
 _DIALER_OPTIONS: Final = (
@@ -156,6 +158,11 @@ async def _open_stream(channel: grpc.aio.Channel) -> Any:
     if "Connection refused" in details:
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
     raise OSError(f"gRPC: {printable_reason(details)}")
+
+
+async def _write_batch(rpc: Any, data: bytes) -> None:
+    for pos in range(0, len(data), _MESSAGE_BYTES):
+        await rpc.write(BytesValue(value=data[pos : pos + _MESSAGE_BYTES]).SerializeToString())
 
 
 class _GrpcPort:
@@ -296,9 +303,7 @@ class _Pump:
         with contextlib.suppress(*_RPC_ERRORS):
             while (data := self.stream.take(_BATCH_BYTES_MAX)) or not self.stream.is_closing():
                 if data:
-                    await _run_on(
-                        self._grpc_loop, self._rpc.write, BytesValue(value=data).SerializeToString()
-                    )
+                    await _run_on(self._grpc_loop, _write_batch, self._rpc, data)
                 else:
                     self._may_write.clear()
                     await self._may_write.wait()

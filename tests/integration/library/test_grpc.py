@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from contextlib import closing
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -19,6 +20,7 @@ from grpc_tools import protoc
 
 from raftkv.engine.transport.frames import PREAMBLE
 from raftkv.engine.transport.grpc_network import GrpcNetwork, _ReadAhead
+from raftkv.engine.transport.rpc import call
 from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import HOST, LOOPS, Net, append, eventually, run_with
 from tests.unit.replica.bank import on_a_loop
@@ -92,6 +94,43 @@ def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:
         assert second.messages == [largest]
 
     with_any_net(body)
+
+
+def test_data_arrives_steadily_through_a_slow_proxy() -> None:
+    """gRPC's pings wait behind the data for six seconds, which must not close the connection."""
+    data = bytes(768 << 10)
+    parts: list[bytes] = []
+    relays: list[asyncio.Task[None]] = []
+
+    class Receiver(asyncio.Protocol):
+        def data_received(self, data: bytes) -> None:
+            parts.append(data)
+
+    class Sender(asyncio.Protocol):
+        def connection_made(self, transport: Any) -> None:
+            transport.write(data)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            while packet := await reader.read(12_500):
+                writer.write(packet)
+                await asyncio.sleep(len(packet) / 125_000)
+
+    async def body(net: Net) -> None:
+        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            from_node, to_node = await asyncio.open_connection(*net.addresses[1])
+            relays.extend(map(asyncio.create_task, [relay(reader, to_node), relay(from_node, writer)]))
+
+        (await net.listen(1)).transport.accept_callers(Receiver)
+        with closing(await asyncio.start_server(accept, HOST)) as proxy:
+            await call(proxy.sockets[0].getsockname(), Sender(), network=net.network)
+            for size_bytes in len(data) // 2, len(data):
+                await eventually(lambda least=size_bytes: sum(map(len, parts)) >= least)
+        assert len(parts) > 4
+        for task in relays:
+            task.cancel()
+
+    run_with("asyncio", lambda: Net(GrpcNetwork()), body)
 
 
 def test_failed_attempts_do_not_delay_the_next_one(with_any_net: WithNet) -> None:
