@@ -18,7 +18,7 @@ from raftkv.engine.credentials import Secrets
 from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.network import Network
 from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
-from raftkv.engine.transport.sockets import failure_text
+from raftkv.engine.transport.sockets import failure_text, tune
 from raftkv.raft.types import ProtocolError
 from raftkv.replica.errors import NotDone, OutcomeUnknown, ReplicaError, error_reply
 
@@ -34,6 +34,8 @@ _SLACK_BYTES: Final = 64 << 10
 _HEARTBEAT_SECONDS: Final = 0.5
 #: Number of missed heartbeats after which a client closes the connection.
 _MISSED_MAX: Final = 5
+#: How long a replica that sends heartbeats may leave requests unread.
+_UNREAD_MS_MAX: Final = 90_000
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
 
 
@@ -176,6 +178,11 @@ class RpcClient(_RpcProtocol):
         except (OSError, Refused, ProtocolError) as error:
             raise NotDone(f"{address[0]}:{address[1]}: {failure_text(error)}") from None
         return connection
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Relax the TCP timeout, because a busy replica stops reading. Heartbeats detect a dead replica."""
+        super().connection_made(transport)
+        tune(transport, unacked_ms_max=_UNREAD_MS_MAX)
 
     async def request(self, words: list[bytes]) -> bytes:
         """Send a request and return its reply.
