@@ -43,6 +43,7 @@ from typing import Final
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.clock import Clock, was_working
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.raft.types import NOBODY
 
 log = logging.getLogger(__name__)
@@ -76,8 +77,8 @@ class _Silence:
     end_ns: int
     #: This node's term when it noticed the silence.
     term: int = 0
-    #: The part that the node spent in long commands.
-    work_ns: int = 0
+    #: The time between its gaps, in which the node had contact.
+    contact_ns: int = 0
     #: Additional time that this machine's clock has missed; see `_PauseDetector`.
     paused_ns: int = 0
     is_deposed: bool = False
@@ -87,9 +88,7 @@ class _Silence:
 
     @property
     def length_ns(self) -> int:
-        # A long command causes no election, so a deposed leader must have frozen in the middle of it.
-        work_ns = 0 if self.is_deposed else self.work_ns
-        return self.end_ns - self.begin_ns + max(0, self.paused_ns) - work_ns
+        return self.end_ns - self.begin_ns + max(0, self.paused_ns) - self.contact_ns
 
     @property
     def is_over(self) -> bool:
@@ -114,6 +113,8 @@ class Outages:
         #: The latest contact with a leader or a quorum. 0 until this node has caught up after its start.
         self._contact_ns = 0
         self._silence: _Silence | None = None
+        #: The last contact before the latest long command, and the end of that command.
+        self._long_command = (0, -NEVER_NS)
         #: True from when an outage is noticed until the end of its hold.
         self.is_holding = False
         #: When the hold ends, and how far repeated outages may extend it.
@@ -150,6 +151,10 @@ class Outages:
         """Hold writes until it is known whether an outage has cost this node its leadership."""
         self._contact_ns = self._contact_ns or self._group.clock.now_ns()
         silence = self._silence = self._silence or _Silence(self._contact_ns, self._contact_ns)
+        # A long command causes no election, so a deposed leader must have frozen in the middle of it.
+        begin_ns, end_ns = self._long_command
+        if self._group.clock.now_ns() < end_ns + 3 * self._group.core.election_timeout_ns:
+            silence.begin_ns = min(silence.begin_ns, begin_ns)
         silence.is_deposed = True
         silence.round_trip_check = None
         self._set_holding(True)
@@ -173,10 +178,16 @@ class Outages:
     def _measure_silence(self, now_ns: int, work_ns: int) -> None:
         """Begin or extend `_silence` after an election timeout without contact.
 
-        `work_ns` is the time that a long command has taken since the previous tick.
+        `work_ns` is the time that a long command has taken since the previous tick. The node read no
+        messages in that time, so it does not count, unless the contact was lost before.
         """
         timeout_ns = self._group.core.election_timeout_ns
         silence = self._silence
+        had_contact = now_ns - work_ns - self._contact_ns < timeout_ns
+        if work_ns and had_contact and not (silence is not None and silence.is_deposed):
+            if work_ns >= timeout_ns:
+                self._long_command = self._contact_ns, now_ns
+            self._contact_ns += work_ns
         previous_ns = self._contact_ns
         self._contact_ns = max(previous_ns, self._group.transitions.cluster_contact_ns(now_ns))
         is_silent = now_ns - self._contact_ns >= timeout_ns
@@ -184,14 +195,14 @@ class Outages:
         knows_cluster_time = self._group.is_current or (silence is not None and silence.is_over)
         paused_ns = self._pauses.measure() if knows_cluster_time else 0
 
-        if max(end_ns - previous_ns, paused_ns) >= timeout_ns:
+        if max(end_ns - previous_ns, abs(paused_ns)) >= timeout_ns:
             # The gaps between the rounds of an election do not add up to an outage.
             is_electing = not (self.is_holding or self._group.is_current)
             is_new_gap = silence is not None and previous_ns >= silence.end_ns and not silence.is_outage
             if silence is None or (is_electing and is_new_gap):
                 silence = self._silence = _Silence(previous_ns, end_ns, self._group.core.current_term)
+            silence.contact_ns += max(0, previous_ns - silence.end_ns)
             silence.end_ns = end_ns
-            silence.work_ns += work_ns if work_ns >= timeout_ns else 0
             silence.round_trip_check = None
         if silence is not None:
             silence.paused_ns += paused_ns

@@ -395,6 +395,17 @@ def test_a_long_command_is_not_a_freeze(cpu_ms: int) -> None:
     assert node.ask("GET n") == [b"1"]
 
 
+@pytest.mark.parametrize("task_ms", [450, 700])
+def test_repeated_long_tasks_do_not_add_up_to_an_outage(task_ms: int) -> None:
+    """While a cluster stores large values, each round trip can take longer than the pause between tasks."""
+    cluster = three_nodes()
+    cluster.cut.add((2, 1))
+    for _ in range(6):
+        freeze(cluster[2], task_ms, cpu_ms=task_ms // 3)
+        cluster.run(400)
+        assert not outages_of(cluster[2]).is_holding
+
+
 def test_sending_and_closing_works_as_soon_as_the_node_responds_again() -> None:
     node = single_node()
     freeze(node)
