@@ -1,6 +1,6 @@
 """The virtual network: messages are lost, duplicated, delayed and reordered.
 
-Links are cut in one or both directions.
+Links are cut in one or both directions. A node that campaigns may receive old messages again.
 
 Messages are transferred as encoded bytes, so sender and receiver never share an object. Snapshots take
 longer, and arrive completely or not at all.
@@ -11,12 +11,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 from raftkv.raft.codec import decode, encode
-from raftkv.raft.types import Message
+from raftkv.raft.types import Message, RequestVote
 from tests.simulation.raft.disk import StateAt
 from tests.simulation.raft.profile import Profile
-from tests.support.clock import DrivenClock
+from tests.support.clock import MICROSECOND, DrivenClock
 
 
 @dataclass(slots=True)
@@ -56,20 +57,34 @@ class Network:
         self._deliver = deliver
         #: (from, to) pairs. Only used for membership tests, never iterated over.
         self._cut_links: set[tuple[int, int]] = set()
+        #: By receiver: the latest message of each sender and type.
+        self._latest: dict[int, dict[tuple[int, type], bytes]] = {}
         #: Decides in a scenario which messages get through.
         self.lets_through: Callable[[Message], bool] = lambda _: True
 
     def send(self, message: Message) -> None:
         """Transfer a message once, twice or never."""
         profile, rng = self._profile, self._rng
+        encoded = encode(message)
+        if profile.replaying:
+            self._latest.setdefault(message.to, {})[message.sender, type(message)] = encoded
+            if isinstance(message, RequestVote) and rng.random() < profile.replaying:
+                self._replay_to(message.sender)
         if (message.sender, message.to) in self._cut_links or not self.lets_through(message):
             return
         if rng.random() < profile.loss:
             return
-        encoded = encode(message)
         self._carry(encoded)
         if rng.random() < profile.duplication:
             self._carry(encoded)
+
+    def _replay_to(self, node_id: int) -> None:
+        """Deliver old messages again, even across cut links.
+
+        Random delays alone almost never bring several replies from an earlier role into one campaign.
+        """
+        for encoded in self._latest.get(node_id, {}).values():
+            self._timeline.after(self._rng.randint(1, MICROSECOND), partial(self._deliver, decode(encoded)))
 
     def send_envelope(self, envelope: Envelope) -> None:
         """Transfer something that is not a message of the core. It only arrives over an intact link."""

@@ -62,6 +62,8 @@ class Profile:
 
     loss: float = 0.0
     duplication: float = 0.0
+    #: Share of vote requests whose sender then receives old messages again.
+    replaying: float = 0.0
     delay_ns_min: int = 100 * MICROSECOND
     delay_ns_max: int = 300 * MICROSECOND
     #: Share of messages that arrive very late, after much later ones.
@@ -111,6 +113,7 @@ class Profile:
         return cls(
             loss=rng.choice((0.01, 0.05, 0.2)) if is_lossy else 0.0,
             duplication=rng.choice((0.0, 0.02, 0.1)),
+            replaying=rng.choice((0.0, 0.1, 0.3)),
             delay_ns_min=50 * MICROSECOND,
             delay_ns_max=slow_ms * MILLISECOND,
             straggling=rng.choice((0.0, 0.01, 0.05)),
@@ -166,7 +169,7 @@ class Profile:
 
     def become_calm(self) -> None:
         """Stop losing, duplicating and delaying messages. Links and disks that are always slow stay slow."""
-        self.loss = self.duplication = self.straggling = 0.0
+        self.loss = self.duplication = self.replaying = self.straggling = 0.0
 
 
 def drifting_profile() -> Profile:
