@@ -1,6 +1,7 @@
 """The virtual network: messages are lost, duplicated, delayed and reordered.
 
-Links are cut in one or both directions. A node that campaigns may receive old messages again.
+Links are cut in one or both directions, and may have a limited rate and buffer. A node that campaigns may
+receive old messages again.
 
 Messages are transferred as encoded bytes, so sender and receiver never share an object. Snapshots take
 longer, and arrive completely or not at all.
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.raft.codec import decode, encode
-from raftkv.raft.types import Message, RequestVote
+from raftkv.raft.types import AppendEntries, Message, RequestVote
 from tests.simulation.raft.disk import StateAt
 from tests.simulation.raft.profile import Profile
 from tests.support.clock import MICROSECOND, DrivenClock
@@ -57,6 +58,8 @@ class Network:
         self._deliver = deliver
         #: (from, to) pairs. Only used for membership tests, never iterated over.
         self._cut_links: set[tuple[int, int]] = set()
+        #: By (from, to, carries entries): when the last byte in the buffer will have been sent.
+        self._drained_ns: dict[tuple[int, int, bool], int] = {}
         #: By receiver: the latest message of each sender and type.
         self._latest: dict[int, dict[tuple[int, type], bytes]] = {}
         #: Decides in a scenario which messages get through.
@@ -72,11 +75,29 @@ class Network:
                 self._replay_to(message.sender)
         if (message.sender, message.to) in self._cut_links or not self.lets_through(message):
             return
-        if rng.random() < profile.loss:
+        queued_ns = self._enqueue(message, len(encoded))
+        if queued_ns is None or rng.random() < profile.loss:
             return
-        self._carry(encoded)
+        self._carry(encoded, queued_ns)
         if rng.random() < profile.duplication:
-            self._carry(encoded)
+            self._carry(encoded, queued_ns)
+
+    def _enqueue(self, message: Message, size_bytes: int) -> int | None:
+        """Add a message to its link's buffer. Return the time until it is sent, None if the buffer is full.
+
+        As in the real transport, heartbeats and votes do not wait behind entries.
+        """
+        profile = self._profile
+        if not profile.link_bytes_per_second:
+            return 0
+        channel = (message.sender, message.to, isinstance(message, AppendEntries))
+        now_ns = self._timeline.ns
+        queued_ns = max(0, self._drained_ns.get(channel, 0) - now_ns)
+        if queued_ns >= profile.transmission_ns(profile.link_buffer_bytes):
+            return None
+        queued_ns += profile.transmission_ns(size_bytes)
+        self._drained_ns[channel] = now_ns + queued_ns
+        return queued_ns
 
     def _replay_to(self, node_id: int) -> None:
         """Deliver old messages again, even across cut links.
@@ -99,13 +120,13 @@ class Network:
         if (envelope.sender, envelope.to) not in self._cut_links:
             self._deliver(envelope)
 
-    def _carry(self, encoded: bytes) -> None:
+    def _carry(self, encoded: bytes, queued_ns: int) -> None:
         profile = self._profile
         delay_ns_max = profile.delay_ns_max
         if profile.straggling and self._rng.random() < profile.straggling:
             delay_ns_max = profile.straggler_delay_ns_max
         delay_ns = self._rng.randint(profile.delay_ns_min, delay_ns_max)
-        self._timeline.after(delay_ns, lambda: self._arrive(encoded))
+        self._timeline.after(queued_ns + delay_ns, lambda: self._arrive(encoded))
 
     def _arrive(self, encoded: bytes) -> None:
         message = decode(encoded)

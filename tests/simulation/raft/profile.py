@@ -69,6 +69,10 @@ class Profile:
     #: Share of messages that arrive very late, after much later ones.
     straggling: float = 0.0
     straggler_delay_ns_max: int = 2_000 * MILLISECOND
+    #: The rate of each link, or 0 for no limit. A message or an entry has a few dozen bytes.
+    link_bytes_per_second: int = 0
+    #: A link drops messages while it has this much left to send.
+    link_buffer_bytes: int = 2_000
     #: Maximum additional time until a snapshot arrives.
     snapshot_ns_max: int = 20 * MILLISECOND
     fsync_ns_min: int = 300 * MICROSECOND
@@ -118,6 +122,9 @@ class Profile:
             delay_ns_max=slow_ms * MILLISECOND,
             straggling=rng.choice((0.0, 0.01, 0.05)),
             straggler_delay_ns_max=rng.choice((2, 2, 200)) * SECOND,
+            # With the shortest election timeout, heartbeats alone need over 6,000 bytes per second.
+            link_bytes_per_second=rng.choice((0, 0, 0, 0, 12_000, 30_000)),
+            link_buffer_bytes=rng.choice((200, 2_000, 10_000)),
             snapshot_ns_max=election_timeout_ms * MILLISECOND * rng.choice((1, 3)) // 2,
             fsync_ns_min=100 * MICROSECOND,
             fsync_ns_max=fsync_ms * MILLISECOND,
@@ -166,6 +173,10 @@ class Profile:
     def timeouts_ns(self, hundredths: int) -> int:
         """Return a time in hundredths of the election timeout."""
         return self.election_timeout_ms * MILLISECOND * hundredths // 100
+
+    def transmission_ns(self, size_bytes: int) -> int:
+        """Return the time that a link needs to send this much."""
+        return size_bytes * SECOND // self.link_bytes_per_second if self.link_bytes_per_second else 0
 
     def become_calm(self) -> None:
         """Stop losing, duplicating and delaying messages. Links and disks that are always slow stay slow."""

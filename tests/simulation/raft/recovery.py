@@ -17,6 +17,8 @@ from tests.support.clock import MILLISECOND
 _SYNCS_MS_MAX = 4_000
 _TIMEOUTS_MAX = 16
 _SLOW_SYNCS_MAX = 16
+#: A slow link also gets time to drain its buffer and to send the whole log, at this size per entry.
+_ENTRY_BYTES = 100
 
 _TIMEOUT_MS = 500
 _PAUSE_MS = 20
@@ -79,6 +81,8 @@ def _require_changed(cluster: Cluster, change: MembershipChange, is_made: Callab
 def _recovery_ms_max(cluster: Cluster) -> int:
     profile = cluster.profile
     slow_ms = _SLOW_SYNCS_MAX * profile.fsync_base_ns_max // MILLISECOND
+    backlog_bytes = profile.link_buffer_bytes + _ENTRY_BYTES * cluster.ledger.last_index
+    slow_ms += profile.transmission_ns(backlog_bytes) // MILLISECOND
     return _SYNCS_MS_MAX + _TIMEOUTS_MAX * profile.election_timeout_ms + slow_ms
 
 

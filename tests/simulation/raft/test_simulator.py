@@ -10,12 +10,18 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 
+from raftkv.raft.codec import encode
+from raftkv.raft.types import TimeoutNow
 from tests.simulation.raft.cluster import Tally
+from tests.simulation.raft.network import Network
+from tests.simulation.raft.profile import Profile
 from tests.simulation.raft.properties import AcknowledgedWrites
 from tests.simulation.raft.run import RunSpec, run
+from tests.support.clock import SECOND, DrivenClock
 from tests.support.effort import by_effort, seeds
 
 _PROJECT = Path(__file__).parents[3]
@@ -96,6 +102,21 @@ def _trace_digest_in_a_process(hash_seed: str) -> str:
     )
     trace = done.stdout[: done.stdout.rindex(b"ok: ")]
     return hashlib.sha256(trace).hexdigest()
+
+
+def test_a_slow_link_queues_messages_and_drops_them_while_its_buffer_is_full() -> None:
+    message = TimeoutNow(1, 1, 2)
+    size = len(encode(message))
+    profile = Profile(link_bytes_per_second=size, link_buffer_bytes=2 * size)
+    clock = DrivenClock(start_ns=0)
+    arrivals: list[int] = []
+    network = Network(clock, Random(1), profile, lambda _: arrivals.append(clock.ns // SECOND))
+    for _ in range(3):
+        network.send(message)
+    clock.after(10 * SECOND, lambda: network.send(message))
+    while len(arrivals) < 3:
+        clock.run_next()
+    assert arrivals == [1, 2, 11]
 
 
 def test_a_failing_seed_says_how_to_repeat_it(monkeypatch: pytest.MonkeyPatch) -> None:
