@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from raftkv.raft.types import LEADER, AppendEntries, AppendEntriesReply, Entry, Message, RaftConfig
 from tests.simulation.raft.clients import Client
 from tests.simulation.raft.disk import LogWrite, StateAt
-from tests.simulation.raft.network import Envelope, Network
+from tests.simulation.raft.network import Envelope, Network, SnapshotEnded, SnapshotStream
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import Operation
 from tests.simulation.raft.profile import Profile
@@ -92,7 +92,7 @@ class Cluster:
             profile,
             self,
             send=self.network.send,
-            send_envelope=self.network.send_envelope,
+            send_envelope=self._send_envelope,
         )
 
     def join(self) -> Node:
@@ -147,6 +147,14 @@ class Cluster:
             each.on_invoked(operation)
         node.receive(operation)
         return True
+
+    def _send_envelope(self, envelope: Envelope) -> None:
+        """Like a real node, the receiver declines a snapshot if it has the entries before the transfer."""
+        core = self.node(envelope.to).core
+        is_offer = isinstance(envelope, SnapshotStream) and core is not None
+        if is_offer and envelope.snapshot.entry_id.index <= core.commit_index:
+            envelope = SnapshotEnded(envelope.to, envelope.sender, 0)
+        self.network.send_envelope(envelope)
 
     def _deliver(self, message: Message | Envelope) -> None:
         if self._is_traced:

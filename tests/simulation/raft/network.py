@@ -31,15 +31,15 @@ class SnapshotStream:
 
 
 @dataclass(slots=True)
-class SnapshotArrived:
-    """The receiver has the complete snapshot, or at least as many log entries."""
+class SnapshotEnded:
+    """The receiver has the complete snapshot up to `index`, or has declined it if that is 0."""
 
     sender: int
     to: int
     index: int
 
 
-Envelope = SnapshotStream | SnapshotArrived
+Envelope = SnapshotStream | SnapshotEnded
 
 
 class Network:

@@ -36,7 +36,7 @@ from raftkv.raft.types import (
     Ready,
 )
 from tests.simulation.raft.disk import StateAt, SyncWriter, VirtualLog, VirtualState
-from tests.simulation.raft.network import Envelope, SnapshotArrived, SnapshotStream
+from tests.simulation.raft.network import Envelope, SnapshotEnded, SnapshotStream
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Operation, Outcome
 from tests.support.clock import MILLISECOND
 
@@ -82,7 +82,7 @@ class Call:
     action: Callable[[RaftCore, int], None]
 
 
-Input = Message | Operation | Synced | Transfer | Change | Compact | Call | SnapshotStream | SnapshotArrived
+Input = Message | Operation | Synced | Transfer | Change | Compact | Call | SnapshotStream | SnapshotEnded
 
 
 class Observer(Protocol):
@@ -221,7 +221,7 @@ class Process:
             one.action(self.core, now_ns)
         elif isinstance(one, SnapshotStream):
             self._receive_snapshot(one)
-        elif isinstance(one, SnapshotArrived):
+        elif isinstance(one, SnapshotEnded):
             if self._streams.pop(one.sender, None) is not None:
                 self.core.snapshot_ended(one.sender, one.index)
         else:
@@ -290,7 +290,7 @@ class Process:
         self._received = stream.snapshot
         entry_id, membership = stream.snapshot.entry_id, stream.snapshot.membership
         self.is_restoring = self.core.restore(entry_id, decode_membership(membership) if membership else None)
-        self._send_envelope(SnapshotArrived(self.node_id, stream.sender, entry_id.index))
+        self._send_envelope(SnapshotEnded(self.node_id, stream.sender, entry_id.index))
 
     def _stream_snapshot(self, to: int) -> None:
         """Send a checkpoint of the current state."""
