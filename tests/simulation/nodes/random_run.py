@@ -44,6 +44,8 @@ _DRIFT_PERCENT_MAX: Final = 2.4
 #: Voluntary leadership transfers, and warnings about clocks.
 _NEEDLESS_EVENTS: Final = ("transfer", "starved", "clock_skew", "time_ahead")
 _RECOVERY_SECONDS: Final = 90
+#: Multiples of this seed run without clients, because new entries can repair a follower that is stuck.
+_IDLE_SEED: Final = 5
 
 
 def run_seed(seed: int, episodes_count: int = EPISODES_COUNT, *, mutant: str = "") -> str:
@@ -52,7 +54,7 @@ def run_seed(seed: int, episodes_count: int = EPISODES_COUNT, *, mutant: str = "
 
     async def play(world: World) -> None:
         nonlocal answered_count
-        answered_count = await _play(world, episodes_count)
+        answered_count = await _play(world, episodes_count, has_clients=seed % _IDLE_SEED != 0)
 
     try:
         world = simulate(play, seed)
@@ -68,7 +70,7 @@ def run_seed(seed: int, episodes_count: int = EPISODES_COUNT, *, mutant: str = "
     )
 
 
-async def _play(world: World, episodes_count: int) -> int:
+async def _play(world: World, episodes_count: int, *, has_clients: bool) -> int:
     """Return the number of operations that were answered and checked."""
     world.seconds_max = (episodes_count + 1) * 3 * _RECOVERY_SECONDS
     random = world.random
@@ -80,12 +82,14 @@ async def _play(world: World, episodes_count: int) -> int:
     else:
         groups = [await world.bootstrap(*layout, **settings)]
     injectors = [FaultInjector(world, group) for group in groups]
-    workload = Workload(world, groups)
-    subscribers = Subscribers(world, groups[0])
+    if has_clients:
+        workload = Workload(world, groups)
+        subscribers = Subscribers(world, groups[0])
     stop = asyncio.Event()
     migration_task = asyncio.create_task(_move_slot(world, groups, stop))
     for _ in range(episodes_count):
-        workload.change_keys()
+        if has_clients:
+            workload.change_keys()
         await asyncio.sleep(random.uniform(0, 1))
         await random.choice(injectors).play_episode()
     for injector in injectors:
@@ -93,8 +97,10 @@ async def _play(world: World, episodes_count: int) -> int:
     await asyncio.sleep(1)
     stop.set()
     await migration_task
-    await subscribers.finish()
-    answered_count = await workload.finish()
+    answered_count = 0
+    if has_clients:
+        await subscribers.finish()
+        answered_count = await workload.finish()
     for group in groups:
         await world.check_equal(group)
     if len(groups) == 1:
@@ -133,6 +139,8 @@ class FaultInjector:
         self._invariants = Invariants(group[0].identity.cluster_id)
         #: The corrupted tables. A node may take a long time to detect the corruption.
         self._corrupted: list[tuple[Machine, Path]] = []
+        #: The machines that have lost their volume since the group was last healthy.
+        self._wiped: set[Machine] = set()
         for machine in group:
             machine.on_iteration = self._invariants.check
 
@@ -152,6 +160,7 @@ class FaultInjector:
 
     async def recover(self) -> None:
         await self._world.until_healthy(self._group, seconds=_RECOVERY_SECONDS)
+        self._wiped.clear()
         for machine in self._group:  # a run exceeds the daily rejoin limit
             (machine.data_dir / REJOINS).unlink(missing_ok=True)
 
@@ -173,6 +182,7 @@ class FaultInjector:
             case "joining":
                 wiped = await self._choose_expendable()
                 self._note("wipe", wiped)
+                self._wiped.update(wiped)
                 for machine in wiped:
                     machine.wipe()
                     machine.start()
@@ -186,6 +196,7 @@ class FaultInjector:
                     world.isolate(lagging)
                     world.network.reset(lagging, peers=self._group)
                 await asyncio.sleep(2)
+                await self._maybe_commit(self._group)  # it must miss an entry even without clients
                 await asyncio.gather(*(_try(machine, "RAFT", "COMPACT") for machine in self._group))
                 world.network.heal()
                 lagging.start()
@@ -254,6 +265,7 @@ class FaultInjector:
         if len(victims) == 1:
             victims = expendable
         self._note("missing volume", victims)
+        self._wiped.update(victims)
         volumes = [machine.wipe() for machine in victims]
         if len(victims) == len(self._group):  # they bootstrap an empty cluster, as new nodes would
             world.network.cut([world.client], victims)
@@ -409,10 +421,40 @@ class FaultInjector:
     async def _end_faults(self) -> None:
         self._world.note("the faults end")
         self._world.heal()
-        for machine in self._group:
-            if not machine.should_run:
-                await machine.stop()
-                machine.start()
+        if self._random.random() < 0.5:  # otherwise the next episode may hit a group that has no leader yet
+            await self._require_bare_majority()
+        await _start_stopped(self._group)
+
+    async def _require_bare_majority(self) -> None:
+        """Commit a write with a bare majority of intact voters, while the others are down or isolated.
+
+        With all nodes present, a voter that is stuck goes unnoticed: the others commit or lead in its place.
+        """
+        world = self._world
+        damaged = self._wiped | self._invariants.corrupted  # corruption may be detected much later
+        if len(damaged) > self._minority_count:
+            return
+        intact = [machine for machine in self._group if machine not in damaged]
+        majority = self._random.sample(intact, self._minority_count + 1)
+        absent = [machine for machine in self._group if machine not in majority]
+        self._note("isolation until the others commit", absent)
+        world.isolate(*absent)
+        await _start_stopped(majority)
+        await world.until(
+            lambda: self._maybe_commit(majority),
+            f"the bare majority {majority} commits",
+            seconds=_RECOVERY_SECONDS,
+        )
+        world.note("the other nodes return")
+        world.network.heal()
+
+    async def _maybe_commit(self, machines: list[Machine]) -> bool:
+        """Return True if one of `machines` acknowledges a write. It has no key, to suit any shard."""
+        code = f"#!lua name=probe\nredis.register_function('probe', function() return {self._world.now} end)"
+        for machine in machines:
+            if await _try(machine, "FUNCTION", "LOAD", "REPLACE", code) == b"probe":
+                return True
+        return False
 
     def _choose_victims(self) -> list[Machine]:
         """Return one node, a majority or all. The leader is preferred."""
@@ -442,6 +484,14 @@ class FaultInjector:
 
     def _note(self, fault: str, victims: list[Machine]) -> None:
         self._world.note(f"{fault} on {victims}", event="fault")
+
+
+async def _start_stopped(machines: list[Machine]) -> None:
+    """Start the machines that the run has stopped, once they have finished shutting down."""
+    for machine in machines:
+        if not machine.should_run:
+            await machine.stop()
+            machine.start()
 
 
 async def _try(machine: Machine, *words: str | int) -> Any:

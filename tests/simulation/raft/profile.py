@@ -89,6 +89,7 @@ class Profile:
     #: The drift of each clock is at most half of the difference that the core allows between two clocks.
     clock_drift_percent: int = 5
     has_drift: bool = False
+    #: Some runs have no clients, because a new entry can repair a follower that would otherwise stay stuck.
     client_count: int = 4
     think_ns_max: int = 20 * MILLISECOND
     #: Share of requests that a client sends to the node that it believes to be the leader. The others go to
@@ -135,7 +136,7 @@ class Profile:
             wait_ns_max_max=rng.choice((200, 2_000)) * MICROSECOND,
             clock_drift_percent=rng.choice((5, 30)),
             has_drift=rng.random() < 0.7,
-            client_count=rng.randint(2, 6),
+            client_count=rng.choice((0, 2, 3, 4, 5, 6)),
             think_ns_max=rng.choice((2, 5, 20, 60)) * MILLISECOND,
             faithfulness=rng.choice((0.5, 0.8, 0.95)),
             fault_interval_ns_min=election_timeout_ms * MILLISECOND // 20,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 
 from raftkv.raft.membership import AddMember, MembershipChange, RemoveMember
@@ -22,6 +23,47 @@ _ENTRY_BYTES = 100
 
 _TIMEOUT_MS = 500
 _PAUSE_MS = 20
+
+
+def require_bare_majority(cluster: Cluster, rng: random.Random) -> None:
+    """Commit a write while all nodes but a random quorum are isolated, then reconnect them.
+
+    With all nodes present, a voter that is stuck goes unnoticed: the others commit or lead in its place.
+    """
+    absent = [node.node_id for node in cluster.nodes]
+    rng.shuffle(absent)
+    deadline_ns = cluster.timeline.ns + _recovery_ms_max(cluster) * MILLISECOND
+    while cluster.timeline.ns < deadline_ns:
+        # A membership change that is in progress can enlarge the quorum at any time.
+        while node_id := _missing_voter(cluster, absent):
+            cluster.trace(f"n{node_id} is part of the bare majority")
+            absent.remove(node_id)
+        cluster.network.split(absent, [node.node_id for node in cluster.nodes])
+        is_committed = _maybe_serve(cluster, WRITE, 0)
+        cluster.network.heal()
+        if is_committed:
+            return
+    raise Violation(None, f"no write without the nodes {absent}, members are {cluster.ledger.membership}")
+
+
+def _missing_voter(cluster: Cluster, absent: list[int]) -> int:
+    """Return the first of the absent nodes that the others need for a quorum, 0 if there is none.
+
+    Besides the committed membership, that of each node that may be elected counts (Raft §6).
+    """
+    ledger = cluster.ledger
+    committed = (ledger.entries[-1].term if ledger.entries else 0, ledger.last_index)
+    memberships = [ledger.membership]
+    for node in cluster.participants():
+        log = node.core._state.log
+        if node.node_id not in absent and (log.last_term, log.last_index) >= committed:
+            memberships.append(node.core.membership)
+    for membership in memberships:
+        for voters in (membership.voters, membership.outgoing):
+            missing = [node_id for node_id in absent if node_id in voters]
+            if missing and 2 * len(missing) >= len(voters):
+                return missing[0]
+    return 0
 
 
 def require_recovery(cluster: Cluster) -> int:
@@ -103,18 +145,24 @@ def _is_settled(cluster: Cluster) -> bool:
 
 def _require_served(cluster: Cluster, kind: OperationKind, node_id: int, deadline_ns: int) -> None:
     """Repeat a request until it succeeds or the node is no longer a member. Node 0 stands for the leader."""
-    timeout_ms = _timeout_ms(cluster)
     while cluster.timeline.ns < deadline_ns:
         if node_id and node_id not in cluster.ledger.membership.member_ids:
             return
-        leader = cluster.leader()
-        target_id = node_id or (leader.node_id if leader is not None else 0)
-        if target_id:
-            payload = f"recovery-{cluster.timeline.ns}".encode() if kind is WRITE else b""
-            operation = Operation(kind, payload)
-            cluster.submit(target_id, operation)
-            cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=timeout_ms)  # noqa: B023
-            if operation.outcome is Outcome.DONE:
-                return
-        cluster.run_ms(_PAUSE_MS)
+        if _maybe_serve(cluster, kind, node_id):
+            return
     raise Violation(None, f"no {kind.value} at {node_id or 'the leader'} in {deadline_ns // MILLISECOND} ms")
+
+
+def _maybe_serve(cluster: Cluster, kind: OperationKind, node_id: int) -> bool:
+    """Send a request once. Return True if it succeeds, and False after a pause otherwise."""
+    leader = cluster.leader()
+    target_id = node_id or (leader.node_id if leader is not None else 0)
+    if target_id:
+        payload = f"recovery-{cluster.timeline.ns}".encode() if kind is WRITE else b""
+        operation = Operation(kind, payload)
+        cluster.submit(target_id, operation)
+        cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=_timeout_ms(cluster))
+        if operation.outcome is Outcome.DONE:
+            return True
+    cluster.run_ms(_PAUSE_MS)
+    return False

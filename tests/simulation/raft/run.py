@@ -13,7 +13,7 @@ from tests.simulation.raft.cluster import Cluster, Tally
 from tests.simulation.raft.faults import Faults
 from tests.simulation.raft.profile import PROFILES
 from tests.simulation.raft.properties import Violation
-from tests.simulation.raft.recovery import require_changes, require_recovery
+from tests.simulation.raft.recovery import require_bare_majority, require_changes, require_recovery
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class RunResult:
     trace_lines: list[str]
     #: None if everything held.
     failure: str | None = None
-    #: Virtual time from the end of the faults until all requests were answered.
+    #: Virtual time from the return of all nodes until all requests were answered.
     recovery_ms: int = 0
 
     def report(self, tail_count: int = 60) -> str:
@@ -75,6 +75,7 @@ def _run_until_settled(cluster: Cluster, rng: random.Random, steps: int) -> int:
     faults.end()
     cluster.profile.become_calm()
     cluster.trace("the faults end")
+    require_bare_majority(cluster, rng)
     recovery_ms = require_recovery(cluster)
     require_changes(cluster)
     return recovery_ms
