@@ -186,6 +186,12 @@ MUTANTS = (
         killed_by="unit/raft/test_election.py::test_duplicate_votes_do_not_elect_a_former_leader_again_in_its_term",
         failure="^tests/unit/raft/test_election.py: AssertionError",
     ),
+    Mutant(
+        "duplicate_votes_elect_a_former_leader_in_random_runs",
+        edited(election.on_vote_reply, " and state.node_id in votes", ""),
+        killed_by=ROUGH_RUNS,
+        failure=violation("ElectionSafety"),
+    ),
     # An idle leader must still send heartbeats, or its followers campaign.
     Mutant(
         "idle_leader_sends_no_heartbeats",
