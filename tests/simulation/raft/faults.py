@@ -46,6 +46,7 @@ class Faults:
         cluster = self._cluster
         cluster.network.heal()
         for node in cluster.participants():
+            node.disarm_stop_point()  # first, or the node could crash as it resumes
             node.fsync_slowness = 1
             if node.process is None:
                 node.start()
@@ -55,7 +56,6 @@ class Faults:
                 node.process.is_apply_stalled = False
                 _stand_again(node.process.core, 0)
                 node.process.core.trust_clock()
-            node.disarm_stop_point()
 
     def _schedule_next(self) -> None:
         profile = self._cluster.profile
