@@ -130,6 +130,15 @@ MUTANTS = (
         killed_by=scenario("snapshots", "test_compaction_keeps_entries_that_are_not_flushed"),
         failure=violation("AppliedWithinLog"),
     ),
+    # A failed transfer does not prove that the follower lacks the snapshot.
+    Mutant(
+        "declined_snapshot_is_offered_forever",
+        edited(snapshot.end_snapshot, " log.boundary_index,", ""),
+        killed_by=scenario(
+            "snapshots", "test_a_follower_whose_replies_to_a_snapshot_were_lost_counts_toward_quorum"
+        ),
+        failure=violation("liveness"),
+    ),
     # Votes count only in the membership in which they were requested.
     Mutant(
         "votes_outlive_the_installation",

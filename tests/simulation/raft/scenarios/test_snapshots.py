@@ -45,6 +45,21 @@ def _require_snapshot(stage: Stage, node: Node) -> None:
     stage.require(lambda: _is_caught_up(stage, node), "the follower gets the entries after the snapshot")
 
 
+def test_a_follower_whose_replies_to_a_snapshot_were_lost_counts_toward_quorum() -> None:
+    """It declines further snapshots, so the leader must ask for its log instead."""
+    stage = Stage(profile=_no_cache_profile())
+    leader = stage.elect()
+    follower = _fall_behind(stage, leader)
+    stage.network.heal()
+    stage.wait_until(lambda: stage.tally.snapshots > 0, "a snapshot is installed")
+    stage.separate([follower], [leader])
+    stage.run_ms(50)
+    stage.network.heal()
+    stage.separate([leader, follower], stage.others(leader, follower))
+    write = stage.ask(leader, WRITE)
+    stage.require(lambda: write.outcome is Outcome.DONE, "a bare majority commits")
+
+
 def test_a_log_that_conflicts_with_a_snapshot_is_discarded() -> None:
     """A deposed leader has entries that no other node has, at and after the last entry of the snapshot."""
     stage = Stage(profile=_no_cache_profile())
