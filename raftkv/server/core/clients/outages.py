@@ -164,7 +164,7 @@ class Outages:
         """Apply the rule. `input_count` is a counter that grows whenever clients connect or send."""
         group = self._group
         now_ns = group.clock.now_ns()
-        work_ns = self.thaw.on_tick(input_count)
+        work_ns = self.thaw.on_tick(input_count, group.ticker.idle_ns)
         if self._contact_ns:
             self._measure_silence(now_ns, work_ns)
         elif group.is_current:
@@ -378,8 +378,8 @@ class Thaw:
             self._set_active(True)
         self._ticks_min = self._ticks_count + _TICKS_MIN
 
-    def on_tick(self, input_count: int) -> int:
-        """Begin or end a thaw. Return the time since the last tick if it was a long command, or else 0."""
+    def on_tick(self, input_count: int, idle_ns: int) -> int:
+        """Begin or end a thaw. Return the time that a long command has taken since the last tick, or 0."""
         if self.check():
             self._ticks_count += 1
             is_quiet = input_count == self._input_count
@@ -393,7 +393,7 @@ class Thaw:
             self.stall_end_ns = now_ns
         self._tick_ns = now_ns
         self._cpu_ns += used_ns
-        return gap_ns if was_working(gap_ns, used_ns) else 0
+        return gap_ns - idle_ns if was_working(gap_ns, used_ns) else 0
 
     def _set_active(self, is_active: bool) -> None:
         self.is_active = is_active
