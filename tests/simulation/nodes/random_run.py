@@ -35,6 +35,7 @@ _TRANSIENT_FAULTS: Final = (
     *("partition", "one-way partition", "isolation", "link cut", "connection reset", "clock step"),
     *("slow read", "slow write", "slow sync", "hanging read", "hanging write", "hanging sync"),
     *("failing read", "failing read", "failing write", "failing sync", "full disk"),
+    *("throttled links", "throttled links"),
 )
 #: The files that are corrupted, by the pattern of their paths in the data directory.
 _STATE_TABLES: Final = "state*/*.sst"
@@ -401,6 +402,9 @@ class FaultInjector:
                     world.network.cut(*random.sample(sides, 2), is_one_way=True)
                 case ["link", _]:
                     world.network.cut([machine], [random.choice(self._group)])
+                case ["throttled", _]:
+                    mbit = random.choice((0.03, 0.1, 1))
+                    world.network.throttle([machine], self._group, mbit=mbit, buffer_seconds=seconds)
                 case ["connection", _]:
                     world.network.reset(machine)
                 case ["clock", _]:
