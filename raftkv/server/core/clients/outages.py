@@ -78,7 +78,7 @@ class _Silence:
     #: This node's term when it noticed the silence.
     term: int = 0
     #: The time between its gaps, in which the node had contact.
-    contact_ns: int = 0
+    connected_ns: int = 0
     #: Additional time that this machine's clock has missed; see `_PauseDetector`.
     paused_ns: int = 0
     is_deposed: bool = False
@@ -88,7 +88,7 @@ class _Silence:
 
     @property
     def length_ns(self) -> int:
-        return self.end_ns - self.begin_ns + max(0, self.paused_ns) - self.contact_ns
+        return self.end_ns - self.begin_ns + max(0, self.paused_ns) - self.connected_ns
 
     @property
     def is_over(self) -> bool:
@@ -110,7 +110,9 @@ class Outages:
         self.is_unavailable = False
         #: When this node was last able to serve requests, on the group's `DeadlineClock`.
         self._served_ns = 0
-        #: The latest contact with a leader or a quorum. 0 until this node has caught up after its start.
+        #: The latest message from a leader or a quorum.
+        self._heard_ns = 0
+        #: The same, plus the time of a long command after it. 0 until this node has first caught up.
         self._contact_ns = 0
         self._silence: _Silence | None = None
         #: The last contact before the latest long command, and the end of that command.
@@ -152,6 +154,7 @@ class Outages:
         self._contact_ns = self._contact_ns or self._group.clock.now_ns()
         silence = self._silence = self._silence or _Silence(self._contact_ns, self._contact_ns)
         # A long command causes no election, so a deposed leader must have frozen in the middle of it.
+        # Check-quorum deposes it within three election timeouts after that.
         begin_ns, end_ns = self._long_command
         if self._group.clock.now_ns() < end_ns + 3 * self._group.core.election_timeout_ns:
             silence.begin_ns = min(silence.begin_ns, begin_ns)
@@ -168,7 +171,7 @@ class Outages:
         if self._contact_ns:
             self._measure_silence(now_ns, work_ns)
         elif group.is_current:
-            self._contact_ns = now_ns
+            self._contact_ns = self._heard_ns = now_ns
         self._update_availability()
         if self._silence is not None and not self.is_unavailable:
             self._judge(self._silence)
@@ -183,25 +186,27 @@ class Outages:
         """
         timeout_ns = self._group.core.election_timeout_ns
         silence = self._silence
-        had_contact = now_ns - work_ns - self._contact_ns < timeout_ns
+        had_contact = now_ns - work_ns - self._heard_ns < timeout_ns
         if work_ns and had_contact and not (silence is not None and silence.is_deposed):
             if work_ns >= timeout_ns:
                 self._long_command = self._contact_ns, now_ns
             self._contact_ns += work_ns
         previous_ns = self._contact_ns
-        self._contact_ns = max(previous_ns, self._group.transitions.cluster_contact_ns(now_ns))
+        self._heard_ns = self._group.transitions.cluster_contact_ns(now_ns)
+        self._contact_ns = max(previous_ns, self._heard_ns)
         is_silent = now_ns - self._contact_ns >= timeout_ns
         end_ns = now_ns if is_silent else self._contact_ns
         knows_cluster_time = self._group.is_current or (silence is not None and silence.is_over)
         paused_ns = self._pauses.measure() if knows_cluster_time else 0
 
+        # A late heartbeat gives a negative pause. It must offset the positive one that follows.
         if max(end_ns - previous_ns, abs(paused_ns)) >= timeout_ns:
             # The gaps between the rounds of an election do not add up to an outage.
             is_electing = not (self.is_holding or self._group.is_current)
             is_new_gap = silence is not None and previous_ns >= silence.end_ns and not silence.is_outage
             if silence is None or (is_electing and is_new_gap):
                 silence = self._silence = _Silence(previous_ns, end_ns, self._group.core.current_term)
-            silence.contact_ns += max(0, previous_ns - silence.end_ns)
+            silence.connected_ns += max(0, previous_ns - silence.end_ns)
             silence.end_ns = end_ns
             silence.round_trip_check = None
         if silence is not None:

@@ -406,6 +406,15 @@ def test_repeated_long_tasks_do_not_add_up_to_an_outage(task_ms: int) -> None:
         assert not outages_of(cluster[2]).is_holding
 
 
+def test_repeated_long_tasks_do_not_hide_a_partition() -> None:
+    cluster = three_nodes()
+    cluster.isolate(2)
+    for _ in range(12):
+        freeze(cluster[2], 150, cpu_ms=150)
+        cluster.run(20)
+    assert outages_of(cluster[2]).is_holding
+
+
 def test_sending_and_closing_works_as_soon_as_the_node_responds_again() -> None:
     node = single_node()
     freeze(node)
