@@ -117,3 +117,25 @@ async def test_the_timeout_of_a_tool_counts_from_the_last_progress(world: World)
         world.network.black_hole(node)
         with pytest.raises(ConnectionBroken, match="did not respond within 1 s"):
             await asyncio.wait_for(reading, 1.01)
+
+
+@pytest.mark.slow
+@scenario
+async def test_the_slow_chunks_of_one_source_do_not_keep_the_migration_of_a_dead_one_alive(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receiver, "_IDLE_NS_MAX", 5_000_000_000)
+    [slow], [dead], [target] = await world.bootstrap_shards("a", "b", "c")
+    keys = ["key", *(f"{{x}}{number}" for number in range(12))]
+    await set_all(world, slow, {key: world.random.randbytes(200_000) for key in keys})
+    await slow.call("RAFT", "SHARD", "MOVE", 2, *[slot_of(b"x")] * 2)
+    await world.until(lambda: not is_sending(slow))
+    world.network.throttle([dead], [target], mbit=20)
+    world.network.throttle([slow], [target], mbit=2)
+    await asyncio.sleep(3)
+    await dead.call("RAFT", "SHARD", "MOVE", 3, *[slot_of(b"x")] * 2)
+    await world.until(lambda: world.network.sent_bytes[dead, target] > 1_600_000)
+    dead.crash()
+    await slow.call("RAFT", "SHARD", "MOVE", 3, *[slot_of(b"key")] * 2)
+    await world.until(lambda: not is_sending(slow), seconds=20)
+    assert await target.call("STRLEN", "key") == 200_000
