@@ -35,7 +35,7 @@ from raftkv.raft.types import LEADER, NOBODY, EntryId, ProposalDropped
 
 #: Deadlines are extended by this much per MB in flight, for the steps that report no progress.
 _NS_PER_MB: Final = 200_000_000
-#: Pipelines may fill a third of the queue, so that two followers cannot fill the leader's queue with them.
+#: Pipelines may fill a third of the queue, which leaves space for other clients.
 _PIPELINES_DIVISOR: Final = 3
 
 
@@ -158,10 +158,7 @@ class Writes:
         self._answered_ns = self._deadline_clock.now_ns
 
     def on_progress(self) -> None:
-        """Record that writes are advancing over a slow link or disk, which extends the deadlines.
-
-        A write still times out after twice `busy_ms_max`.
-        """
+        """Record that writes advance over a slow link, which extends deadlines to twice `busy_ms_max`."""
         self._progress_ns = self._deadline_clock.now_ns
 
     def end_hold(self) -> None:
@@ -305,7 +302,7 @@ class Writes:
         until_ns = now_ns
         if self.has_answered_within(config.request_timeout_ms):
             until_ns = -NEVER_NS
-        elif now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
+        elif now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:
             until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
         if self.queue.is_overdue(until_ns):
             for batch in self.queue.pop_all():

@@ -83,7 +83,7 @@ class HealthMonitor:
         self._disk.on_tick(now_ns)
         self._slow_disk.on_tick(now_ns, report)
         self._commits.on_tick(now_ns, is_leader=group.is_leader)
-        if self._commits.is_receiving or self._node_id in report.delayed_ids:
+        if self._commits.may_receive_own_write or self._node_id in report.progressing_ids:
             group.writes.on_progress()
         self._space_monitor.on_tick(report)
         self._starvation.on_tick(now_ns, report)
@@ -128,7 +128,8 @@ class HealthMonitor:
             has_backlog,
             space.disk_pressure,
             space.write_bytes_max,
-            self._commits.is_probing,
+            self._commits.awaits_forwards,
+            self._commits.is_receiving,
         )
         core.set_health(priority, msgspec.msgpack.encode(own), is_storing=self._commits.is_storing)
         if self._group.is_leader:
@@ -139,7 +140,7 @@ class HealthMonitor:
                 self._commits.is_stalled,
                 pressure,
                 self._retention.matched_index,
-                self._commits.delayed_ids,
+                self._commits.progressing_ids,
             )
             core.set_group_health(msgspec.msgpack.encode(report))
 

@@ -42,7 +42,7 @@ _NORMAL_WAIT_NS: Final = 100_000_000
 #: A partially received message counts as making progress for this long after its last bytes arrived.
 _ARRIVING_NS: Final = 1_000_000_000
 #: This many node ids fit into the 255 bytes of a health report.
-_DELAYED_COUNT_MAX: Final = 40
+_REPORTED_IDS_MAX: Final = 40
 
 
 class SlowDiskDetector:
@@ -182,19 +182,28 @@ class CommitStallDetector:
         #: True while this follower is receiving an entry.
         self.is_receiving = False
         #: True while this follower sends probes for its forwarded writes.
-        self.is_probing = False
-        #: True if nothing arrives of the writes and probes that a majority is sending to this leader.
+        self.awaits_forwards = False
+        #: True if a majority is forwarding writes and probes to this leader, but none arrive.
         self._misses_forwards = False
         #: On the leader: the nodes whose writes are slow but advancing, either to the leader or to a quorum.
-        self.delayed_ids: tuple[int, ...] = ()
+        self.progressing_ids: tuple[int, ...] = ()
         self._samples = Interval(group.clock, 0.2)
-        #: The quorum that was seen advancing since `delayed_ids` was last set, if any.
+        #: The quorum that was seen advancing since `progressing_ids` was last set, if any.
         self._advancing_ids: set[int] = set()
 
     @property
     def is_stalled(self) -> bool:
         """True if this node is the leader and has made no commit progress for `limit_ns`."""
         return self.waited_ns >= self.limit_ns
+
+    @property
+    def may_receive_own_write(self) -> bool:
+        """True if the entry that this follower is receiving is no larger than the writes that it forwarded.
+
+        Its clients should not wait for a larger entry, because the other nodes may be far ahead.
+        """
+        size_bytes = self._group.forwarder.outbox.size_bytes
+        return self.is_receiving and self._links.incomplete_bytes(self._core.leader_id) <= size_bytes
 
     def on_tick(self, now_ns: int, *, is_leader: bool) -> None:
         """On the leader, measure how long commits have made no progress, and log a warning if they stall.
@@ -207,7 +216,7 @@ class CommitStallDetector:
         is_following = not is_leader and core.leader_id != NOBODY
         self.is_receiving = is_following and self._sample_arrival(core.leader_id, now_ns)
         self.is_storing = self.is_receiving or (self._disk.is_syncing and not self._disk.is_stalled)
-        self.is_probing = now_ns - self._group.forwarder.outbox.probed_ns < _ARRIVING_NS
+        self.awaits_forwards = now_ns - self._group.forwarder.outbox.probed_ns < _ARRIVING_NS
         if is_leader and self._samples.maybe_advance():
             self._sample_forwarding(now_ns)
 
@@ -247,14 +256,18 @@ class CommitStallDetector:
     def _sample_forwarding(self, now_ns: int) -> None:
         """On the leader, determine whose writes are advancing, and whose forwarded writes do not arrive."""
         core = self._core
+        reports = {peer.node_id: decode_report(PeerHealth, peer.health) for peer in core.responsive_voters()}
         sending_ids = {node_id for node_id in core.peers if self._sample_arrival(node_id, now_ns)}
-        self.delayed_ids = tuple(sorted(sending_ids | self._advancing_ids)[:_DELAYED_COUNT_MAX])
+        is_link_slow = any(report.is_receiving for report in reports.values())
+        node_ids = sending_ids | self._advancing_ids if is_link_slow else sending_ids
+        self.progressing_ids = tuple(sorted(node_ids)[:_REPORTED_IDS_MAX])
         self._advancing_ids = set()
+
+        recent_ns = self._group.deadline_clock.now_ns - _ARRIVING_NS // 2
         silent_ids = {
-            peer.node_id
-            for peer in core.responsive_voters()
-            if decode_report(PeerHealth, peer.health).is_probing
-            if now_ns - self._group.forwarded_ns.get(peer.node_id, 0) > _ARRIVING_NS // 2
+            node_id
+            for node_id, report in reports.items()
+            if report.awaits_forwards and self._group.forwarded_ns.get(node_id, 0) < recent_ns
         }
         self._misses_forwards = core.is_majority(silent_ids - sending_ids)
 

@@ -45,7 +45,9 @@ class PeerHealth(msgspec.Struct, array_like=True):
     #: The largest write that fits on the follower's disk.
     write_bytes_max: int = sys.maxsize
     #: True while the follower sends probes, because its forwarded writes have no result.
-    is_probing: bool = False
+    awaits_forwards: bool = False
+    #: True while the bytes of an entry are arriving.
+    is_receiving: bool = False
 
 
 class GroupHealth(msgspec.Struct, array_like=True):
@@ -58,8 +60,8 @@ class GroupHealth(msgspec.Struct, array_like=True):
     disk_pressure: DiskPressure = DiskPressure.NONE
     #: All members have the log up to this index. The nodes retain the entries after it.
     matched_index: int = 0
-    #: See `CommitStallDetector.delayed_ids`.
-    delayed_ids: tuple[int, ...] = ()
+    #: See `CommitStallDetector.progressing_ids`.
+    progressing_ids: tuple[int, ...] = ()
 
 
 _Report = TypeVar("_Report", PeerHealth, GroupHealth)

@@ -252,7 +252,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
-            "Whether the leader reports that it cannot replicate entries to a quorum.",
+            "Whether the leader reports that writes do not reach a quorum.",
             lambda s: s.health.is_commit_stalled,
         ),
         Metric("raftkv_term", "gauge", "The current Raft term.", lambda s: s.raft.current_term),

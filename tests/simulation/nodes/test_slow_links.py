@@ -94,6 +94,18 @@ async def test_a_write_times_out_when_its_transfer_stops(world: World) -> None:
     longer.cancel()
 
 
+@slow
+@scenario
+async def test_the_only_slow_follower_does_not_keep_its_clients_waiting_for_other_writes(
+    world: World,
+) -> None:
+    leader, follower, _ = await world.bootstrap()
+    throttle(world, [follower], 0.1)
+    await append(world, leader, "large", 500_000)
+    with pytest.raises(NoAnswer, match="closed the connection"):
+        await asyncio.wait_for(append(world, follower, "small", 1), 7)
+
+
 @pytest.mark.parametrize("mbit", [4, pytest.param(1, marks=slow), pytest.param(0.06, marks=slow)])
 @scenario
 async def test_a_snapshot_crosses_a_slow_link_once(world: World, mbit: float) -> None:
@@ -107,3 +119,19 @@ async def test_a_snapshot_crosses_a_slow_link_once(world: World, mbit: float) ->
     await asyncio.sleep(1)
     assert world.network.sent_bytes[leader, absent] < (1.05 if mbit >= 1 else 1.3) * size_bytes
     assert len(world.logged("snapshot_offered")) == 1
+
+
+@slow
+@scenario
+async def test_a_leader_with_long_commands_does_not_miss_forwarded_writes(world: World) -> None:
+    leader, *followers = await world.bootstrap()
+    group = leader.engine.group
+    group.proposer.pause(group.deadline_clock.deadline_ns() - 1_000_000_000)
+    writes = asyncio.gather(*(append(world, node, node.name, 1) for node in followers))
+    await asyncio.sleep(0.5)
+    stalls_ns = set()
+    leader.on_iteration = lambda _: stalls_ns.add(leader.engine.health._commits.waited_ns)
+    for _ in range(5):
+        await leader.run_long_command(0.6)
+    assert stalls_ns == {0}
+    assert await writes == [1, 1]

@@ -288,7 +288,7 @@ def test_a_new_leader_serves_no_read_before_its_first_commit() -> None:
 
 
 def _begins_a_term(message: Message) -> bool:
-    return isinstance(message, AppendEntries) and message.entries[-1].kind is EMPTY
+    return isinstance(message, AppendEntries) and any(each.kind is EMPTY for each in message.entries[-1:])
 
 
 def test_a_voter_with_a_fast_clock_does_not_vote_during_the_lease() -> None:
