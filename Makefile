@@ -57,7 +57,7 @@ unexport PYTHONDONTWRITEBYTECODE
 	test-slow test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
 	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
 	soak soak-mixed endurance coverage bench fault-table fixtures lock clean install-test-tools install-apps \
-	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels
+	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels check-lock
 
 help:
 	@echo "make run           start a three-node cluster on this machine"
@@ -102,6 +102,7 @@ help-all:
 	@echo "  make dist              build the release artifacts in dist/"
 	@echo "  make fixtures          record this version's format fixtures in tests/smoke/formats"
 	@echo "  make lock              update the lock files; add LOCK_ARGS=--upgrade for the latest versions"
+	@echo "  make check-lock        check that the locked dependencies have wheels for all supported platforms"
 
 run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)
@@ -284,6 +285,15 @@ COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-ver
 lock: $(VENV)/.installed-uv
 	$(COMPILE) --extra dev --extra ops --extra docs --output-file requirements.lock
 	$(COMPILE) --extra apps --output-file tests/compat/apps/requirements.lock
+
+# The platforms that docs/operate/install.md names.
+PLATFORMS := x86_64-manylinux_2_28 aarch64-manylinux_2_28 x86_64-apple-darwin aarch64-apple-darwin
+check-lock: $(VENV)/.installed-uv
+	for platform in $(PLATFORMS); do for python in 3.11 $(OTHER_PYTHONS); do \
+		echo "$$platform, Python $$python"; \
+		MACOSX_DEPLOYMENT_TARGET=14.0 $(BIN)/uv pip compile pyproject.toml --quiet --extra backup --extra grpc \
+			--constraint $(LOCK) --only-binary :all: --python-platform $$platform --python-version $$python >/dev/null || exit; \
+	done; done
 
 clean:
 	rm -rf $(VENV) tests/compat/apps/node_modules build dist site htmlcov .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

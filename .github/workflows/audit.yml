@@ -31,3 +31,14 @@ jobs:
       - run: pip-audit --strict --no-deps --disable-pip --requirement ${{ matrix.lock }}
         # The applications are only used in tests, so their vulnerabilities must not block a release.
         if: matrix.lock == 'requirements.lock' || github.ref_type != 'tag'
+
+  # Without a wheel, an installation would have to compile the package.
+  wheels:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make check-lock
