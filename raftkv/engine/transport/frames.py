@@ -90,9 +90,11 @@ def encode_frame(kind: int, body: bytes) -> bytes:
 class FrameReader:
     """Incrementally parses the bytes received on a peer connection into frames."""
 
-    def __init__(self, *, frame_bytes_max: int) -> None:
-        #: Maximum size of a reassembled body. The owner increases it once the peer is authenticated.
+    def __init__(self, *, frame_bytes_max: int, allows_chunks: bool = True) -> None:
+        #: Maximum size of a reassembled body.
         self.frame_bytes_max = frame_bytes_max
+        #: False for an unauthenticated peer, which could block the event loop with endless empty chunks.
+        self._allows_chunks = allows_chunks
         #: An incomplete preamble or frame.
         self._held = bytearray()
         #: Parsing continues once `_held` has at least this many bytes.
@@ -106,6 +108,11 @@ class FrameReader:
     def held_bytes(self) -> int:
         """The number of bytes buffered for an incomplete frame."""
         return len(self._held) + len(self._chunks)
+
+    def allow_chunks(self, frame_bytes_max: int) -> None:
+        """Accept chunked bodies of up to `frame_bytes_max`. Call this once the peer is authenticated."""
+        self.frame_bytes_max = frame_bytes_max
+        self._allows_chunks = True
 
     def feed(self, data: Buffer) -> Iterator[Frame]:
         """Yield the frames that `data` completes. Exhaust the iterator before the next call.
@@ -183,6 +190,8 @@ class FrameReader:
 
     def _on_chunk(self, kind: int, body: memoryview) -> Frame | None:
         """Buffer a chunk of a large body. Return the whole frame, or None if `kind` has the MORE bit set."""
+        if not self._allows_chunks:
+            raise ProtocolError("unexpected chunked frame")
         if self._chunks and kind & ~MORE != self._chunks_kind:
             raise ProtocolError("new frame received before the previous one is complete")
         self._chunks += body

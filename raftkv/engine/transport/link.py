@@ -95,7 +95,7 @@ class OutgoingConnection(asyncio.Protocol):
         self._limits = limits
         #: None until the listener has sent its challenge.
         self._authenticator: Authenticator | None = None
-        self._reader = FrameReader(frame_bytes_max=limits.handshake_bytes_max)
+        self._reader = FrameReader(frame_bytes_max=limits.handshake_bytes_max, allows_chunks=False)
         self._transport: asyncio.Transport | None = None
         #: The time since the last ACK frame, as counted by `check_silence`.
         self._silent_ms = 0

@@ -148,6 +148,20 @@ def test_garbage_closes_its_own_connection_with_one_clear_line(
     assert len([text for text in caplog.messages if "closed: " in text and reason in text]) == 1
 
 
+@pytest.mark.parametrize("kind", [HELLO, MESSAGE])
+def test_chunks_are_rejected_before_the_handshake(
+    with_net: WithNet, caplog: pytest.LogCaptureFixture, kind: int
+) -> None:
+    """Empty chunks never reach the size limit, so a stream of them would block the event loop."""
+
+    async def body(_net: Net, node: Node) -> None:
+        raw_peer = await (await RawPeer.connect(node)).say(PREAMBLE + encode_frame(kind | MORE, b""))
+        await raw_peer.receive_until_closed()
+
+    with_raw_peers(with_net, body)
+    assert "unexpected chunked frame" in caplog.text
+
+
 def test_messages_before_the_garbage_are_delivered(with_net: WithNet) -> None:
     """The same peer has sent them correctly."""
 
@@ -297,6 +311,7 @@ def test_a_flood_from_one_host_does_not_close_the_connections_of_others(with_net
         (PREAMBLE + encode_frame(CHALLENGE, b"?"), "invalid challenge"),
         (listened(WELCOME, "?"), "invalid endpoint"),
         (PREAMBLE + encode_frame(MESSAGE, b""), "instead of a challenge"),
+        (PREAMBLE + encode_frame(CHALLENGE | MORE, b""), "unexpected chunked frame"),
         (listened(RESPONSE, b""), "instead of a response"),
         (listened(WELCOME, replace(RAW_PEER, node_id=3)), "the peer at this address is node 3"),
         (listened(WELCOME, replace(RAW_PEER, cluster_id=b"x" * 16)), "cluster 7878"),
