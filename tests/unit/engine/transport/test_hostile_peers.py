@@ -162,6 +162,20 @@ def test_chunks_are_rejected_before_the_handshake(
     assert "unexpected chunked frame" in caplog.text
 
 
+def test_a_stranger_cannot_bypass_the_log_rate_limit_with_different_numbers(
+    with_net: WithNet, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With a line for each connection, the log could fill the disk. Other problems are still logged."""
+
+    async def body(_net: Net, node: Node) -> None:
+        for said in (b"raftkv\x01\x00", b"raftkv\x01\x01", b"raftkv\x01\x02", b"PING"):
+            await (await (await RawPeer.connect(node)).say(said)).receive_until_closed()
+
+    with_raw_peers(with_net, body, log_interval_ms=3_600_000)
+    assert caplog.text.count("not a raftkv node") == 1
+    assert caplog.text.count("handshake version") == 1
+
+
 def test_messages_before_the_garbage_are_delivered(with_net: WithNet) -> None:
     """The same peer has sent them correctly."""
 
