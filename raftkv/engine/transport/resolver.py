@@ -12,6 +12,7 @@ overrides DNS only if the host previously connected from the address that DNS re
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import socket
@@ -80,7 +81,10 @@ class _Name:
         elif self.lookup is not None and self.lookup.is_alive():  # after a fork, the child has no such thread
             return self.lookup
         self.lookup = _Lookup(host)
-        self.lookup.start()
+        try:
+            self.lookup.start()
+        except RuntimeError as error:  # the user or the cgroup has reached its thread limit
+            self.lookup.outcome.set_result(OSError(errno.EAGAIN, str(error)))
         return self.lookup
 
     @property

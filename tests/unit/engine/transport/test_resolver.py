@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
@@ -18,6 +19,20 @@ def test_suggested_address_is_only_a_fallback() -> None:
         resolver.suggest(host, "10.0.0.2")
     assert asyncio.run(resolver.resolve(_UNKNOWN)) == ("10.0.0.2",)
     assert asyncio.run(resolver.resolve("10.0.0.1")) == ("10.0.0.1",)
+
+
+def test_thread_limit_is_a_transient_lookup_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A link retries after an OSError, but would never reconnect after a RuntimeError."""
+
+    def fail(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    resolver = Resolver()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", fail)
+        with pytest.raises(OSError, match="looking up localhost failed: can't start new thread"):
+            asyncio.run(resolver.resolve("localhost"))
+    assert "127.0.0.1" in asyncio.run(resolver.resolve("localhost"))
 
 
 def test_least_recently_used_name_is_evicted() -> None:
