@@ -625,3 +625,14 @@ def test_the_leader_status_shows_follower_progress() -> None:
         2,
         2,
     )
+
+
+@pytest.mark.parametrize(("size_bytes", "has_caught_up"), [(100, True), (101, False)])
+def test_a_follower_that_lacks_large_entries_has_not_caught_up(size_bytes: int, has_caught_up: bool) -> None:
+    """After a drain or a promotion, writes would wait until the entries have crossed a slow link."""
+    node = leader(append_bytes_max=100)
+    node.core.propose(bytes(size_bytes))
+    node.settle()
+    assert node.core.has_caught_up(3), "the entry is not committed yet"
+    node.step(append_reply(node, 2, 2))
+    assert node.core.has_caught_up(3) == has_caught_up
