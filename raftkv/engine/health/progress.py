@@ -14,7 +14,7 @@ from raftkv.engine.health.reports import GroupHealth, PeerHealth, Priority, deco
 from raftkv.engine.health.stalls import TICK_NS_MAX, DiskStallDetector
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.liveness import stalled_ns_of
-from raftkv.raft.types import LEADER, NOBODY
+from raftkv.raft.types import EMPTY, LEADER, NOBODY
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +43,9 @@ _NORMAL_WAIT_NS: Final = 100_000_000
 _ARRIVING_NS: Final = 1_000_000_000
 #: This many node ids fit into the 255 bytes of a health report.
 _REPORTED_IDS_MAX: Final = 40
+#: An entry larger than a jumbo frame tests the links once forwards have been missing for this many samples.
+_TEST_ENTRY_BYTES: Final = 16 << 10
+_TEST_SAMPLES_COUNT: Final = 6
 
 
 class SlowDiskDetector:
@@ -160,7 +163,9 @@ class CommitStallDetector:
     Receiving a message and running an fsync that is not hung both count as progress, so slow links and slow
     disks are not stalls. Time spent waiting for a peer whose event loop is running a long task is excluded.
 
-    Commits are also stalled if a majority forwards writes that never arrive, as with a wrong MTU.
+    Commits are also stalled if a majority forwards writes that never arrive, as with a wrong MTU. If only one
+    follower's writes are missing, either end may be at fault, so the leader logs a large no-op entry.
+    That entry then either stalls commits, or shows that the follower is not replicating.
     """
 
     def __init__(self, group: Group, disk: DiskStallDetector, links: Transport) -> None:
@@ -185,6 +190,8 @@ class CommitStallDetector:
         self.awaits_forwards = False
         #: True if a majority is forwarding writes and probes to this leader, but none arrive.
         self._misses_forwards = False
+        #: The number of consecutive samples in which that was so for any follower.
+        self._missing_count = 0
         #: On the leader: the nodes whose writes are slow but advancing, either to the leader or to a quorum.
         self.progressing_ids: tuple[int, ...] = ()
         self._samples = Interval(group.clock, 0.2)
@@ -270,6 +277,9 @@ class CommitStallDetector:
             if report.awaits_forwards and self._group.forwarded_ns.get(node_id, 0) < recent_ns
         }
         self._misses_forwards = core.is_majority(silent_ids - sending_ids)
+        self._missing_count = self._missing_count + 1 if silent_ids - sending_ids else 0
+        if self._missing_count == _TEST_SAMPLES_COUNT:
+            self._group.maybe_propose(bytes(_TEST_ENTRY_BYTES), EMPTY)
 
     def _sample_advancing(self) -> set[int]:
         """Return the voters that have the next entry to commit, or are making progress toward it."""

@@ -228,7 +228,7 @@ class _LogCheck:
                 summary.membership = entry.payload
             elif entry.kind is DIGEST:
                 summary.comparison = entry.payload
-            elif entry.kind is EMPTY and entry.payload:
+            elif entry.kind is EMPTY and any(entry.payload):
                 self._add(f"empty entry {entry.index} has {len(entry.payload)} bytes")
         except (CorruptEntry, ProtocolError) as fault:
             self._add(f"entry {entry.index}: {fault}")

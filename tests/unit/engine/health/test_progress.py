@@ -190,6 +190,20 @@ def test_a_leader_stays_if_forwarded_writes_wait_for_another_reason(cause: str) 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("faulty_id", [1, 2])
+def test_a_wrong_mtu_is_located_although_only_one_follower_has_writes(faulty_id: int) -> None:
+    cluster = SlowCluster()
+    cluster.narrow = {link for each in cluster.nodes for link in ((each, faulty_id), (faulty_id, each))}
+    cluster[2].connect_standalone().send(LARGE_WRITE)
+    cluster.run(9000)
+    if faulty_id == 1:
+        assert cluster.leader in (cluster[2], cluster[3])
+    else:
+        assert cluster.term == 1
+        assert [peer.is_replicating for peer in cluster[1].core.responsive_voters()] == [False, True]
+
+
+@pytest.mark.slow
 def test_a_leader_that_reaches_only_a_minority_passes_on_its_entries() -> None:
     cluster = SlowCluster(5)
     cluster.narrow = {(1, 2), (1, 3), (1, 5)}
