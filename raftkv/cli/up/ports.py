@@ -8,9 +8,9 @@ because they are stored in its Raft membership.
 
 from __future__ import annotations
 
-import errno
 import socket
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 from raftkv.cli.options import DEFAULT_PORT, STANDALONE_PORT
@@ -49,9 +49,7 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
             else:
                 candidate = replace(shape, assigned_ports={**shape.assigned_ports, key: first})
             numbers = [port.number for port in candidate.ports() if port.option == option]
-            busy = [
-                each for each in numbers if each in taken or _bind_failure(each) or _is_used_on_ipv6(each)
-            ]
+            busy = [each for each in numbers if each in taken or _why_unavailable(each)]
             if not busy:
                 hint = f"For {OPTIONAL_PORTS.get(key, 'cluster clients')}, use {first}"
                 if conflicts:
@@ -93,29 +91,28 @@ def _refuse_impossible(shape: ClusterShape) -> None:
 
 
 def refuse_busy_ports(shape: ClusterShape) -> None:
-    """Raise ConfigError if a node can't listen on one of its ports."""
+    """Raise ConfigError if one of the nodes' ports is not available."""
     for port in shape.ports():
-        if failure := _bind_failure(port.number):
+        if reason := _why_unavailable(port.number):
             choice = "--port (and --dir)" if port.option == "--port" else port.option
             raise ConfigError(
-                f"{port} is not available: {failure.strerror}."
+                f"{port} is not available: {reason}."
                 f" Stop the process that is using it, or choose another {choice}"
             )
 
 
-def _is_used_on_ipv6(number: int) -> bool:
-    """True if another server listens on this port on ::1, where it would receive clients of `localhost`."""
-    failure = _bind_failure(number, "::1")
-    return failure is not None and failure.errno == errno.EADDRINUSE
-
-
-def _bind_failure(number: int, host: str = HOST) -> OSError | None:
-    """Try to listen on a port. Return the error, or None if the port is free."""
+def _why_unavailable(number: int) -> str:
+    """Return why a node cannot use a port, or "" if the port is free."""
     try:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        with socket.socket() as probe:
             # The nodes set this option too. With it, connections in TIME_WAIT don't block the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((host, number))
+            probe.bind((HOST, number))
     except OSError as failure:
-        return failure
-    return None
+        return str(failure.strerror)
+    # Binding misses other servers that receive the clients of `localhost`: one that listens on ::1 and,
+    # on macOS, one that listens on all addresses.
+    for host in (HOST, "::1"):
+        with suppress(OSError), socket.create_connection((host, number), timeout=0.2):
+            return "Address already in use"
+    return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import socket
 import sys
 from pathlib import Path
@@ -24,8 +23,7 @@ from tests.support.prerequisites import skip_unless_ci
 def busy(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """The ports that are in use. All others appear free, whatever runs on this machine."""
     numbers: set[int] = set()
-    in_use = OSError(errno.EADDRINUSE, "Address already in use")
-    monkeypatch.setattr(ports, "_bind_failure", lambda number, *_: in_use if number in numbers else None)
+    monkeypatch.setattr(ports, "_why_unavailable", lambda number: "in use" if number in numbers else "")
     return numbers
 
 
@@ -160,6 +158,20 @@ def test_server_on_the_ipv6_address_of_localhost_takes_a_port(monkeypatch: pytes
         skip_unless_ci("this machine has no IPv6")
     with server, pytest.raises(ConfigError, match=f"no free ports at or above {first}"):
         with_default_ports(ClusterShape(1, 7001), reserved=())
+
+
+def test_server_on_all_addresses_takes_a_port_that_can_be_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    """macOS allows binding 127.0.0.1 beside such a server, which then loses its local clients."""
+    first = free_port_run(1)
+    monkeypatch.setattr(ports, "DEFAULT_PORT", first)
+    monkeypatch.setattr(ports, "_SHIFTS", [0])
+    with socket.create_server(("", first)):
+        monkeypatch.setattr(socket.socket, "bind", lambda *_: None)
+        with pytest.raises(ConfigError, match=f"no free ports at or above {first}"):
+            with_default_ports(ClusterShape(1, 0), reserved=())
+        with pytest.raises(ConfigError, match=f"port {first}, .* Address already in use"):
+            refuse_busy_ports(ClusterShape(1, first))
+    refuse_busy_ports(ClusterShape(1, first))
 
 
 @pytest.mark.usefixtures("busy")
