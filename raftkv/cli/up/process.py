@@ -179,7 +179,9 @@ def how_it_ended(returncode: int) -> str:
 
 
 def last_lines(path: Path) -> list[str]:
-    with path.open("rb") as log:
+    """Return the last lines of a log, or none if it was deleted or is unreadable."""
+    lines: list[str] = []
+    with contextlib.suppress(OSError), path.open("rb") as log:
         log.seek(max(0, path.stat().st_size - _LOG_TAIL_BYTES))
         lines = log.read().decode("utf-8", errors="replace").splitlines()
     return [line for line in lines if line.strip()][-LAST_LINES_SHOWN:]

@@ -107,6 +107,11 @@ def test_last_lines_of_a_long_log_are_its_end(tmp_path: Path) -> None:
     assert last_lines(log) == []
 
 
+def test_a_deleted_log_has_no_last_lines(tmp_path: Path) -> None:
+    """An error would stop all nodes when one of them dies."""
+    assert last_lines(tmp_path / "log") == []
+
+
 def test_a_large_log_is_rotated_while_the_node_writes_to_it(tmp_path: Path) -> None:
     """A failure is reported once, and loses nothing."""
     path, older, said = tmp_path / "node1.log", tmp_path / "node1.log.1", []
