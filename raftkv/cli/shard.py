@@ -230,6 +230,8 @@ def repair(
     from raftkv.server.sharding.state.table import slots_text
 
     addresses = [address_of(each, options.tls, source="HOST:PORT") for each in others or ()]
+    if is_whole:  # the client keeps only one group of --node, and a restored shard may not know the others
+        addresses += options.addresses
 
     async def work(cluster: ClusterClient) -> list[Effect]:
         job = Repair(cluster, addresses)

@@ -169,6 +169,26 @@ async def test_a_repair_names_a_rejected_password_and_outlasts_the_copy_of_the_u
     assert "LOST ALL KEYS in 10 slots: 0-9" in repaired
 
 
+@pytest.mark.slow
+@scenario
+async def test_a_whole_cluster_repair_includes_every_shard_in_the_node_option(world: World) -> None:
+    """Otherwise, shard 1 would take back the slots of a shard that was added after its backup."""
+    ((first,),) = await world.bootstrap_shards("a")
+    await set_all(world, first, OLD)
+    await world.cli("backup", world.path / "backup", node=first)
+    second = world.add("b", "b", shard=2, first_shard=first.address, standalone_port=0)
+    await start(world, second)
+    await until_listed(world, first, "state", ["ok", "ok"])
+    await shard(world, first, "move", "0-255", "--to", 2)
+    await set_all(world, first, NEW)
+    first.wipe()
+    await restore(world, first, world.path / "backup")
+    await start(world, first)
+    await world.cli("shard", "repair", "--whole-cluster", "--node", f"{first.address},{second.address}")
+    expected = {key: b"new" if slot < 256 else b"old" for key, slot in SLOTS.items()}
+    assert await get_all(world, first, KEYS) == expected
+
+
 @scenario
 async def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(world: World) -> None:
     first, second = await two_shards(world)
