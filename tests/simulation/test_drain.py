@@ -128,6 +128,17 @@ def test_an_interrupted_drain_does_not_count_toward_a_shutdown() -> None:
     assert not drained(cluster, 1)
 
 
+def test_a_brief_quorum_loss_does_not_count_as_a_shutdown() -> None:
+    cluster = three_nodes()
+    stop(cluster, 3)
+    assert not drained(cluster, 1)
+    stop(cluster, 2)
+    reply_at(cluster, 1)
+    cluster.restart(2)
+    assert not drained(cluster, 1)
+    assert commits(cluster)
+
+
 def test_a_late_request_does_not_end_a_newer_permit() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)

@@ -245,7 +245,10 @@ class Drain:
 
         accepted = [request]
         if request.new_token != NO_PERMIT and (reason := self._why_quorum_needs(request.node_id)):
-            if not self._running_ids() <= self._requests.keys():
+            running = self._running_ids()
+            # Without a quorum, the permits could only be committed by a returning voter that is not draining.
+            has_quorum = membership.has_majority_without(set(membership.voter_ids) - running)
+            if not (has_quorum and running <= self._requests.keys()):
                 return reason
             accepted = [each for each, _ in self._requests.values() if self._is_pending(each)]
         try:

@@ -84,6 +84,12 @@ MUTANTS = (
         failure=_FAILURE,
     ),
     Mutant(
+        "quorum_loss_counts_as_a_shutdown",
+        edited(Drain._decide, "has_quorum and ", ""),
+        killed_by=f"{_TESTS}::test_a_brief_quorum_loss_does_not_count_as_a_shutdown",
+        failure=_FAILURE,
+    ),
+    Mutant(
         "requests_never_expire",
         edited(Drain._decide, "< _REQUEST_NS", ">= 0"),
         killed_by=f"{_TESTS}::test_an_interrupted_drain_does_not_count_toward_a_shutdown",
