@@ -254,3 +254,17 @@ def test_a_client_that_loses_the_race_for_an_element_keeps_waiting() -> None:
     node.cluster.settle()
     node.ask("RPUSH q second")
     assert [client.replies() for client in clients] == [[[b"q", b"first"]], [[b"q", b"second"]]]
+
+
+@pytest.mark.parametrize("is_simultaneous", [False, True])
+def test_a_killed_client_keeps_no_element_from_the_others(is_simultaneous: bool) -> None:
+    """It stays in its queues until the next iteration, and more than one of them may wake it."""
+    node = single_node()
+    killed = blocked(node, "BLPOP q r 0")
+    others = [blocked(node, f"BLPOP {key} 0") for key in "qr"]
+    node.connect_standalone().send("RPUSH q a", "RPUSH r b")
+    if is_simultaneous:
+        node.cluster.iterate()
+    node.ask(f"CLIENT KILL ID {killed.connection.client_id}")
+    node.cluster.run(20)
+    assert [each.replies() for each in others] == [[[b"q", b"a"]], [[b"r", b"b"]]]
