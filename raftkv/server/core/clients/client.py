@@ -342,9 +342,12 @@ class Client:
 
     def resume(self) -> None:
         """Unblock the client, and run the requests that have queued up meanwhile."""
-        if self.session.tracker and not self.replies.pending:
-            self._context.tracked.close(self.session.tracker)
-        self.blocked_reason = ORDER if self._connection.is_output_full else None
+        tracker = self.session.tracker
+        if tracker and not self.replies.pending:
+            self._context.tracked.close(tracker)
+        # Another wait may end before a tracked request is answered. Its reply must lead here again.
+        has_open_keys = tracker is not None and self._context.tracked.is_open(tracker)
+        self.blocked_reason = ORDER if has_open_keys or self._connection.is_output_full else None
         self._run_backlog()
         self._send()
 

@@ -192,6 +192,10 @@ class TrackedKeys:
         tracker.awaits_script = has_script
         self._add_open(tracker, keys)
 
+    def is_open(self, tracker: Tracker) -> bool:
+        """True between `open` and `close`."""
+        return tracker in self._open
+
     def on_script_read(self, tracker: Tracker, keys: list[bytes] | None) -> None:
         """Track the `keys` that a script has read on behalf of the client `tracker`, for client-side caching.
 

@@ -376,3 +376,20 @@ def test_the_redirect_target_flushes_its_cache_unless_the_client_ended_the_track
             client.end()
     cluster.run_until(lambda: client.connection.state.is_lost)
     assert target.replies() == [[b"message", b"__redis__:invalidate", None]] * (end not in ("quit", "close"))
+
+
+@pytest.mark.parametrize("backlog_bytes", [1 << 20, -1], ids=["unthrottled", "throttled"])
+def test_the_reads_of_a_transaction_that_publishes_are_tracked(
+    backlog_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A publisher's wait for the delivery queue can end before its transaction commits."""
+    monkeypatch.setattr("raftkv.server.core.clients.pubsub._BACKLOG_BYTES", backlog_bytes)
+    node = single_node()
+    client = tracker(node)
+    node.disk.is_slow = True
+    client.send("MULTI", "GET a", "PUBLISH c m", "EXEC")
+    node.cluster.run(20)
+    node.cluster.heal()
+    assert client.ask()[-1] == [None, 0]
+    node.ask("SET a 1")
+    assert client.replies() == [A]
