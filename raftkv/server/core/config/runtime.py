@@ -135,7 +135,7 @@ class ServerSettings(RuntimeSettings):
         With `skips_cluster`, cluster-wide settings are left unchanged. Raises SettingRefused, and changes
         nothing, if any parameter is invalid.
         """
-        changes = _changes_of(words, self.config.memory)
+        changes = _changes_of(words, self.config)
         if skips_cluster:
             changes = {key: each for key, each in changes.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
         if changes:
@@ -190,7 +190,7 @@ class ServerSettings(RuntimeSettings):
         `words` are alternating names and values. Raises SettingRefused if any parameter is invalid, including
         the per-node ones.
         """
-        changes = _changes_of(words, self.config.memory)
+        changes = _changes_of(words, self.config)
         self._check_memory(changes)
         self._checked(self.config, changes)
         settings = [_BY_KEY[key] for key in changes if _BY_KEY[key].scope is Scope.CLUSTER]
@@ -347,8 +347,7 @@ class ServerSettings(RuntimeSettings):
         if name == "requirepass":
             return config.requirepass and "(hidden)"
         if name == _OUTPUT_LIMITS:
-            normal = _normal_limits(config.client_output_buffer_limit)
-            return f"{normal} slave 0 0 0 pubsub {32 << 20} {8 << 20} 60"
+            return _output_limits(config)
         if name in _DERIVED:
             return str(getattr(config, _DERIVED[name]))
         if (setting := _BY_NAME.get(name)) is not None:
@@ -381,10 +380,10 @@ def is_storable(name: str) -> bool:
     return name in _STORABLE
 
 
-def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
+def _changes_of(words: tuple[str, ...], config: ServerConfig) -> dict[str, object]:
     """Parse the alternating names and values of a CONFIG SET into {`ServerConfig` field name: value}.
 
-    A percentage, as for `maxmemory-clients`, is relative to `memory_bytes`. Raises SettingRefused for an
+    A percentage, as for `maxmemory-clients`, is relative to `config.memory`. Raises SettingRefused for an
     invalid name or value. Like Redis, this checks all names before any value.
     """
     pairs = list(zip(words[::2], words[1::2], strict=True))
@@ -396,7 +395,7 @@ def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
         seen.add(given.lower())
     changes: dict[str, object] = {}
     for given, value in pairs:
-        changes.update(_change_of(given.lower(), value, memory_bytes))
+        changes.update(_change_of(given.lower(), value, config))
     return changes
 
 
@@ -415,11 +414,11 @@ def _check_name(given: str) -> None:
         raise _refused(given, "can't set immutable config")
 
 
-def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
+def _change_of(name: str, value: str, config: ServerConfig) -> dict[str, object]:
     """Parse one CONFIG SET parameter, and return {`ServerConfig` field name: new value}.
 
     `name` must be a known parameter. The result is empty for a parameter that is fixed or has no effect. A
-    percentage is relative to `memory_bytes`. Raises SettingRefused if `value` is invalid.
+    percentage is relative to `config.memory`. Raises SettingRefused if `value` is invalid.
     """
     if _tuning_name(name):
         _tuning_value(name, value)
@@ -429,14 +428,13 @@ def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
             raise _refused(name, f"raftkv only supports {_FIXED[name]!r}")
         return {}
     if name == _OUTPUT_LIMITS:
-        normal = _normal_limits(value)
-        return {"client_output_buffer_limit": normal} if normal else {}
+        return {"client_output_buffer_limit": _output_limits(config, value)}
     if name == "maxmemory-policy" and value.lower() in ("allkeys-lfu", "volatile-lfu"):
         raise _refused(name, f"LFU policies are not supported; use {value.lower().replace('lfu', 'lru')}")
     if name == "maxmemory-clients" and re.fullmatch("[0-9]{1,18}%", value):
         if (percent := int(value[:-1])) > 100:
             raise _refused(name, "percentage argument must be less or equal to 100")
-        return {"maxmemory_clients": memory_bytes * percent // 100}
+        return {"maxmemory_clients": config.memory * percent // 100}
     setting = _BY_NAME[name]
     return {setting.key: _parsed(name, setting.kind, value)}
 
@@ -493,10 +491,10 @@ def _parsed(name: str, kind: Kind, value: str) -> object:
     raise _refused(name, reason)
 
 
-def _normal_limits(value: str) -> str:
-    """Return the `normal` class of a `client-output-buffer-limit` in bytes, or "". Raises SettingRefused."""
+def _output_limits(config: ServerConfig, change: str = "") -> str:
+    """Return `client-output-buffer-limit` in bytes, with the classes in `change`. Raises SettingRefused."""
     try:
-        limits = output_limits_in(value)
+        limits = output_limits_in(change, config.client_output_buffer_limit)
     except ValueError as refusal:
         raise _refused(_OUTPUT_LIMITS, str(refusal)) from None
-    return "normal {} {} {}".format(*limits) if limits else ""
+    return "normal {} {} {} slave 0 0 0 pubsub {} {} {}".format(*limits["normal"], *limits["pubsub"])

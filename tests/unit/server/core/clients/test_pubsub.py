@@ -180,7 +180,7 @@ def test_a_subscription_takes_effect_before_the_leader_counts_it(is_transaction:
 
 
 def test_held_messages_count_toward_the_output_limit() -> None:
-    cluster = three_nodes(client_output_buffer_limit="normal 100k 0 0")
+    cluster = three_nodes(client_output_buffer_limit="pubsub 100k 0 0")
     without_receipts(cluster)
     client = subscriber(cluster[2])
     for is_closed in False, True:
@@ -490,6 +490,21 @@ def test_slow_subscriber_is_closed(size_mb: int, seconds: int, is_closed: bool) 
     node.clock.advance(1000 * seconds)
     node.tick()
     assert client.is_closed == is_closed
+
+
+@pytest.mark.parametrize(
+    ("pubsub_limit", "normal_limit", "is_closed"), [("20k", "0", True), ("1mb", "20k", False)]
+)
+def test_only_the_pubsub_class_limits_a_subscriber(
+    pubsub_limit: str, normal_limit: str, is_closed: bool
+) -> None:
+    node = single_node()
+    client = subscriber(node)
+    client.socket.is_stuck = True
+    for limits in f"pubsub {pubsub_limit} 0 0", f"normal {normal_limit} 0 0":
+        assert node.ask([b"CONFIG", b"SET", b"client-output-buffer-limit", limits.encode()]) == [b"OK"]
+    node.ask([b"PUBLISH", b"c", bytes(100_000)])
+    assert client.is_closed is is_closed
 
 
 def test_subscribers_have_their_own_type_and_no_idle_timeout() -> None:

@@ -68,11 +68,13 @@ def test_config_set_takes_units_and_classes() -> None:
     settings = ServerSettings(ServerConfig())
     settings.set("client-query-buffer-limit", "2mb")
     settings.set("client-output-buffer-limit", "")
-    assert settings.config.client_output_buffer_limit == "normal 0 0 0"
+    assert (
+        settings.shown("client-output-buffer-limit") == "normal 0 0 0 slave 0 0 0 pubsub 33554432 8388608 60"
+    )
     settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
     settings.set("client-output-buffer-limit", "pubsub 0 0 0")
     shown = settings.shown("client-output-buffer-limit")
-    assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"
+    assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 0 0 0"
     settings.set("loglevel", "WARNING")
     config = settings.config
     assert config.client_query_buffer_limit == 2 << 20

@@ -14,7 +14,7 @@ from raftkv.engine.config.addresses import Member, Members
 from raftkv.engine.config.settings import ConfigError, is_loopback
 from raftkv.engine.config.values import Derived, Size
 from raftkv.server.core.config.runtime import ServerSettings, SettingRefused
-from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.settings import ServerConfig, output_limits_in
 from raftkv.server.core.config.sources import DERIVED_FROM, SETTINGS, Setting, config_from, read_toml
 from tests.unit.server.core.config.tls_values import TLS_NEEDS, TLS_VALUES
 
@@ -194,8 +194,8 @@ def test_unknown_key_names_its_source_and_the_closest_match() -> None:
         ("log_format", "xml", "one of text, json"),
         ("data_dir", "", "a non-empty line of text"),
         ("data_dir", "a\nb", "a non-empty line of text"),
-        ("client_output_buffer_limit", "normal 1mb", "'normal HARD SOFT SECONDS'"),
-        ("client_output_buffer_limit", "other 1mb 0 0", "'normal HARD SOFT SECONDS'"),
+        ("client_output_buffer_limit", "normal 1mb", "'CLASS HARD SOFT SECONDS'"),
+        ("client_output_buffer_limit", "other 1mb 0 0", "'CLASS HARD SOFT SECONDS'"),
         ("maxmemory_clients", "10%", f"a size up to {1 << 40} bytes (only CONFIG SET accepts a percentage)"),
         ("maxclients", None, "an integer from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
@@ -210,10 +210,11 @@ def test_wrong_value_says_what_is_allowed(key: str, raw: object, allowed: str) -
     assert text.startswith(f"node.toml: {key}: {raw!r} is invalid: it must be {allowed}")
 
 
-def test_output_limits_of_other_classes_are_ignored_as_in_config_set() -> None:
+def test_an_omitted_client_class_has_the_default_output_limits() -> None:
     given = {"client_output_buffer_limit": "pubsub 64mb 8mb 60"}
     for config in (config_from(given, {}, {}), config_from({}, {}, given)):
-        assert config.client_output_buffer_limit == "normal 0 0 0"
+        limits = output_limits_in(config.client_output_buffer_limit)
+        assert limits == {"normal": [0, 0, 0], "pubsub": [64 << 20, 8 << 20, 60]}
 
 
 def test_wrong_text_names_the_variable_or_flag() -> None:
