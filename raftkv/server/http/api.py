@@ -19,6 +19,7 @@ from aiohttp import HttpVersion11, web
 from xxhash import xxh3_64_hexdigest
 
 from raftkv.engine.config.addresses import parse_address
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.clients import errors
 from raftkv.server.core.command_table import decode_text
@@ -240,12 +241,14 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
     Raises HttpError if the command is invalid, fails, or requires a persistent connection (e.g. BLPOP).
     """
     await _read_query(request, caller)
-    words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
+    body = await _read_body(request, caller, JSON_BYTES_MAX)
+    await caller.reserve(ARG_MEMORY_BYTES * min(body.count(b","), ARGS_MAX))
+    words = _decode(body, _Command)
     args: list[bytes] = []
     for first in range(0, len(words), _STEP_COUNT):
         await caller.http.wait_for_time_slice()
         args += [_argument_of(bytes(word)) for word in words[first : first + _STEP_COUNT]]
-    del words
+    del body, words
     call = caller.call
     if (spec := caller.server.commands.find(args)) is not None:
         needs_connection = "needs_connection" in spec.traits or "blocking" in spec.flags

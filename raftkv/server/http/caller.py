@@ -26,6 +26,8 @@ _STEP_BYTES: Final = 64 << 10
 #: A body or reply is charged at this multiple of its size, because it is held in memory as raw input, in the
 #: parser's buffer, and as a parsed value.
 _COPIES: Final = 3
+#: The memory overhead of a parsed array element, by the bytes that precede it in RESP.
+_ELEMENT_BYTES: Final = {b"\r\n$": 48, b"\r\n+": 48, b"\r\n:": 32, b"\r\n*": 80, b"\r\n-": 224}
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
 _OVERLOADED: Final = "TRYAGAIN this node is overloaded with HTTP requests, no changes were made"
@@ -272,11 +274,16 @@ class Caller(asyncio.Transport):
     # -- replies ----------------------------------------------------------------------------
 
     async def _next_reply(self) -> Any:
+        reply_type = b""
         while (reply := self._reader.gets()) is _INCOMPLETE:
             if self._unparsed:
                 data = self._unparsed.popleft()
-                self._reader.feed(bytes(data[:_STEP_BYTES]))
-                self.http.count_handled(min(len(data), _STEP_BYTES))
+                step = bytes(data[:_STEP_BYTES])
+                reply_type = reply_type or step[:1]
+                if reply_type == b"*":
+                    self._reply_bytes += sum(step.count(tag) * size for tag, size in _ELEMENT_BYTES.items())
+                self._reader.feed(step)
+                self.http.count_handled(len(step))
                 if rest := data[_STEP_BYTES:]:
                     self._unparsed.appendleft(rest)
                 await self.http.wait_for_time_slice()

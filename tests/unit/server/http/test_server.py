@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from aiohttp import ClientSession
+from aiohttp import ClientConnectionError, ClientSession
 
 from raftkv.replica.virtual_time import VirtualLoop
 from raftkv.server.http.caller import Caller, HttpError
@@ -47,6 +48,47 @@ def test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome(tmp_path: Path)
                 async with session.post(url, json=[command, "big"]) as response:
                     assert response.status == status
             assert await call(node.config.port, "EXISTS", "big") == 0
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("element", ["{}", "'ab'", "300", "{ok = 'ab'}", "{err = 'ab'}"])
+def test_the_elements_of_a_parsed_reply_count_toward_the_memory_budget(element: str) -> None:
+    node = single_node()
+    http: Any = SimpleNamespace(
+        is_retired=False,
+        progress_bytes=0,
+        wait_for_time_slice=lambda: asyncio.sleep(0),
+        count_handled=lambda _size_bytes: None,
+    )
+    script = f"local list = {{}} for i = 1, 200 do list[i] = {element} end return list"
+
+    async def run() -> None:
+        caller = Caller(node.server, http, asyncio.Transport())
+        reply = asyncio.create_task(caller.call(b"EVAL", script.encode(), b"0"))
+        while not reply.done():
+            await asyncio.sleep(0)
+            node.cluster.settle()
+        assert caller.measure().reply_bytes >= sum(map(sys.getsizeof, reply.result()))
+
+    asyncio.run(run())
+
+
+def test_the_arguments_of_a_command_count_toward_the_memory_budget(tmp_path: Path) -> None:
+    """The request keeps them until its response is sent, but the Redis connection only until it replies."""
+    (http_port,) = free_ports(1)
+    url = f"http://{LOOPBACK}:{http_port}/v1/commands"
+
+    async def run() -> None:
+        async with (
+            running_node(tmp_path, http_port=http_port, maxmemory_clients=200_000) as node,
+            ClientSession() as session,
+        ):
+            async with session.post(url, json=["EXISTS", "key " * 2000]) as response:
+                assert response.status == 200
+            with pytest.raises(ClientConnectionError):
+                await session.post(url, json=["EXISTS", *[10] * 2000])
+            assert node.server.clients.context.cut_offs == {"total": 1}
 
     asyncio.run(run())
 
