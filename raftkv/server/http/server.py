@@ -50,6 +50,8 @@ log = logging.getLogger(__name__)
 #: Request header limits: the maximum line length and the maximum number of lines.
 LINE_BYTES_MAX: Final = 8190
 LINES_MAX: Final = 64
+#: aiohttp keeps an error response until the connection's next request, outside the memory budget.
+_ERROR_CHARS_MAX: Final = 4096
 
 _Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -346,7 +348,7 @@ def _check_host(request: web.BaseRequest, server: Server) -> None:
 
 
 def _error_response(refusal: HttpError) -> web.Response:
-    fields = {"error": str(refusal).encode(errors="replace").decode()}
+    fields = {"error": str(refusal)[:_ERROR_CHARS_MAX].encode(errors="replace").decode()}
     if str(refusal).startswith("UNKNOWN "):
         fields["outcome"] = "unknown"
     response = json_response(fields, status=refusal.status)

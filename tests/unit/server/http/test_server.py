@@ -93,6 +93,21 @@ def test_the_arguments_of_a_command_count_toward_the_memory_budget(tmp_path: Pat
     asyncio.run(run())
 
 
+def test_an_error_that_quotes_the_request_is_truncated(tmp_path: Path) -> None:
+    (http_port,) = free_ports(1)
+    url = f"http://{LOOPBACK}:{http_port}/v1/commands"
+
+    async def run() -> None:
+        async with (
+            running_node(tmp_path, http_port=http_port),
+            ClientSession() as session,
+            session.post(url, json=[{"x" * 10_000: 1}]) as response,
+        ):
+            assert (response.status, len((await response.json())["error"])) == (400, 4096)
+
+    asyncio.run(run())
+
+
 def test_a_request_that_was_still_arriving_does_not_run_after_a_long_outage(tmp_path: Path) -> None:
     (http_port,) = free_ports(1)
     body = b'["INCR", "n"]'
