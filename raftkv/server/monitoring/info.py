@@ -258,6 +258,10 @@ def _replication(report: InfoReport) -> Fields:
         yield "master_sync_in_progress", int(status.myself.snapshot is not None)
         yield "slave_read_repl_offset", status.raft.last_index
         yield "slave_repl_offset", status.raft.last_applied
+        if is_loading or not status.has_leader:
+            group = report.probe.engine.group
+            down_ms = group.transitions.last_contact_ms(master.node_id, group.clock.now_ns())
+            yield "master_link_down_since_seconds", -1 if down_ms is None else down_ms // 1000
         yield "slave_priority", 100
         yield "slave_read_only", 1
         yield "connected_slaves", 0

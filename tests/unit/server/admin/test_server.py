@@ -126,6 +126,13 @@ def test_a_follower_is_a_replica_of_the_leader() -> None:
     assert fields(node_without_leader(), "replication")["master_link_status"] == "down"
 
 
+def test_a_link_that_is_down_reports_the_time_since_the_last_contact() -> None:
+    """Datadog's Redis check requires this field whenever the link is down."""
+    assert "master_link_down_since_seconds" not in fields(node_of_three(2, leader_id=3), "replication")
+    node = node_without_leader()
+    node.cluster.run_until(lambda: fields(node, "replication")["master_link_down_since_seconds"] == "1")
+
+
 def test_raft_section_has_redisrafts_names() -> None:
     """RedisRaft's INFO raft, which `raftkv status` reads. It lists only the other nodes."""
     node = "state=connected,voting=yes,addr=127.0.0.1"
