@@ -51,7 +51,8 @@ function globals.unpack(list, first, last)
     if first == nil then return unpack(list) end
     return unpack(list, integer(first, 2, "unpack"))
   end
-  return unpack(list, integer(first, 2, "unpack", 1), integer(last, 3, "unpack", #list))
+  -- The length of a sparse table can also overflow C's count of results (CVE-2025-46817).
+  return unpack(list, integer(first, 2, "unpack", 1), integer(last == nil and #list or last, 3, "unpack"))
 end
 
 function globals.collectgarbage(option)
