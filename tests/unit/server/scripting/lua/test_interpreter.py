@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from bisect import bisect
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -88,6 +89,31 @@ def test_exception_of_a_command_cannot_be_caught(engine: LuaEngine, catch: str) 
     with pytest.raises(KeyError, match="from the command"):
         run(engine, f"local function f() redis.pcall('raise') end {catch} return 1")
     assert run(engine, "return redis.call('ping')") is OK
+
+
+def test_the_stack_does_not_outgrow_the_memory_limit_while_python_fills_it() -> None:
+    """`unpack` sizes the stack so that it fits the limit, but can't double. A failure hangs the process."""
+    limits = SimpleNamespace(**vars(LIMITS) | {"script_bytes_max": 2 << 20})
+    text = f"""
+        local function f(depth)
+          local {"a, " * 20} a
+          if depth > 0 then f(depth - 1) else redis.call('list') end
+        end
+        collectgarbage()
+        unpack({{}}, 1, 7900)
+        f(ARGV[1] + 0)"""
+
+    def is_aborted(depth: int) -> bool:
+        engine = LuaEngine(lambda: limits)
+        try:
+            return engine.run(script, [], [b"%d" % depth], lambda _: [b""] * 128) is not None
+        except ScriptAborted:
+            return True
+
+    script = LuaEngine(lambda: limits).compile(text.encode())
+    first = bisect(range(6000), False, lo=5000, key=is_aborted)
+    assert 5000 < first < 6000
+    assert all(map(is_aborted, range(first, first + 40, 2)))
 
 
 def test_long_command_is_stopped_by_check_time() -> None:
