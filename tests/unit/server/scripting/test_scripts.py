@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import random
 import re
+import tracemalloc
 from hashlib import sha1
 
 import pytest
 
 from raftkv.server.core.commands.data import hashes
 from raftkv.server.core.keyspace.layout import SCRIPTS
-from raftkv.server.scripting.lua import timer
+from raftkv.server.scripting import runner
+from raftkv.server.scripting.lua import interpreter, timer
 from raftkv.server.scripting.stored_scripts import EVICTABLE_SCRIPTS_MAX, script_fault
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows, script
 from tests.support.effort import seeds
+from tests.support.executor import Replica, transaction
 
 INCR = script("return {redis.call('incr', 'a')}")
 
@@ -26,6 +29,21 @@ def test_scripts_see_the_writes_before_them(node_id: int) -> None:
     replies = client.ask("SET a 1", INCR, "MULTI", "INCR a", INCR, "GET a", "EXEC", INCR, "GET a")
     assert [replies[1], *replies[-3:]] == [[2], [3, [4], b"4"], [5], b"5"]
     assert_same_rows(cluster)
+
+
+def test_a_transaction_does_not_hold_the_bytecode_of_all_its_scripts(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (interpreter, runner):
+        monkeypatch.setattr(module, "CACHED_BYTES_MAX", 100_000)
+    replica = Replica()
+    name = b"a" * 10_000  # the bytecode of each nested function repeats it
+    text = b"local %b local f = %b %b %b" % (name, b"function() return " * 10, name, b"end " * 10)
+    digests = [replica.write(b"SCRIPT", b"LOAD", b"%b return %d" % (text, number)) for number in range(30)]
+    tracemalloc.start()
+    try:
+        assert replica.write(*transaction(*[[b"EVALSHA", sha, b"0"] for sha in digests])) == [*range(30)]
+        assert tracemalloc.get_traced_memory()[1] < 1_500_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_only_the_leader_runs_a_script_and_only_once() -> None:
