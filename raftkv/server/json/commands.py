@@ -125,6 +125,7 @@ def _find(
             matches.append(match)
             if only_first:
                 break
+            keyspace.collected_bytes += HELD_ITEM_BYTES
             _check_size(keyspace, HELD_ITEM_BYTES * len(matches))
         yield
     return matches
@@ -247,32 +248,29 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], whitespace: _L
     if whitespace == _COMPACT:
         return encode(result)
     out = bytearray()
-    for _ in _lay_out(result, whitespace, out, b""):
-        _check_size(keyspace, len(out))
+    for part in _lay_out(result, whitespace, 0):
+        _check_size(keyspace, len(out) + len(part))
+        out += part
+        keyspace.work += len(part)
+        keyspace.collected_bytes += len(part)
         yield
     return bytes(out)
 
 
-def _lay_out(value: Value, whitespace: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
-    """Append `value` to `out` as indented JSON. `margin` is the indentation of the current level.
-
-    This yields after each item so that the caller can check the size and pause.
-    """
+def _lay_out(value: Value, whitespace: _Layout, depth: int) -> Iterable[bytes]:
+    """Yield the parts of `value` as JSON that is indented by `depth` levels."""
     if type(value) not in CONTAINERS or not value:
-        out += encode(value)
+        yield encode(value)
         return
     is_object = type(value) is dict
-    inner_margin = margin + whitespace.indent
     separator = b"{" if is_object else b"["
     for item in value:
-        out += separator + whitespace.newline + inner_margin
+        yield separator + whitespace.newline + whitespace.indent * (depth + 1)
         if is_object:
-            out += encode(item) + b":" + whitespace.space
-        yield None
-        yield from _lay_out(value[item] if is_object else item, whitespace, out, inner_margin)
+            yield encode(item) + b":" + whitespace.space
+        yield from _lay_out(value[item] if is_object else item, whitespace, depth + 1)
         separator = b","
-    out += whitespace.newline + margin + (b"}" if is_object else b"]")
-    yield None
+    yield whitespace.newline + whitespace.indent * depth + (b"}" if is_object else b"]")
 
 
 def _describe(

@@ -6,6 +6,7 @@ import json
 import struct
 import subprocess
 import sys
+import tracemalloc
 from itertools import count, islice
 from random import Random
 
@@ -485,6 +486,25 @@ def test_an_endless_search_pauses_in_a_read_and_ends_in_a_write(path: bytes) -> 
     assert len(list(islice(read.steps(), 20))) == 20
     assert replica.write(b"JSON.DEL", b"k", path) == TOO_SLOW
     assert replica.write(*transaction(args)) == TOO_SLOW
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [[b"INDENT", b" " * 1000], [b"$" + b"[0,0,0,0,0,0,0,0,0,0]" * 2 + b"..*"]]
+)
+def test_a_paused_read_reports_its_memory_to_the_budget(options: list[bytes]) -> None:
+    replica = holding(b"[" * 120 + b"1," * 50 + b"1" + b"]" * 120)
+    args = [b"JSON.GET", b"k", *options]
+    tracemalloc.start()
+    try:
+        read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
+        assert isinstance(read, Sliced)
+        reported_bytes = 0
+        for grown_bytes in read.steps():
+            reported_bytes += grown_bytes or 0
+            assert tracemalloc.get_traced_memory()[0] < 1.25 * reported_bytes + 700_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_regular_expressions_do_not_backtrack() -> None:
