@@ -110,9 +110,8 @@ class Outages:
         self.is_unavailable = False
         #: When this node was last able to serve requests, on the group's `DeadlineClock`.
         self._served_ns = 0
-        #: The latest message from a leader or a quorum.
-        self._heard_ns = 0
-        #: The same, plus the time of a long command after it. 0 until this node has first caught up.
+        #: The latest message from a leader or a quorum, plus the time of a long command after it. 0 until
+        #: this node has first caught up.
         self._contact_ns = 0
         self._silence: _Silence | None = None
         #: The last contact before the latest long command, and the end of that command.
@@ -171,7 +170,7 @@ class Outages:
         if self._contact_ns:
             self._measure_silence(now_ns, work_ns)
         elif group.is_current:
-            self._contact_ns = self._heard_ns = now_ns
+            self._contact_ns = now_ns
         self._update_availability()
         if self._silence is not None and not self.is_unavailable:
             self._judge(self._silence)
@@ -186,14 +185,16 @@ class Outages:
         """
         timeout_ns = self._group.core.election_timeout_ns
         silence = self._silence
-        had_contact = now_ns - work_ns - self._heard_ns < timeout_ns
+        heard_ns = self._group.transitions.cluster_contact_ns(now_ns)
+        # `_contact_ns` alone would let a series of long commands hide a partition. `heard_ns` alone would
+        # shorten a partition that ended during the command.
+        had_contact = now_ns - work_ns - min(heard_ns, self._contact_ns) < timeout_ns
         if work_ns and had_contact and not (silence is not None and silence.is_deposed):
             if work_ns >= timeout_ns:
                 self._long_command = self._contact_ns, now_ns
             self._contact_ns += work_ns
         previous_ns = self._contact_ns
-        self._heard_ns = self._group.transitions.cluster_contact_ns(now_ns)
-        self._contact_ns = max(previous_ns, self._heard_ns)
+        self._contact_ns = max(previous_ns, heard_ns)
         is_silent = now_ns - self._contact_ns >= timeout_ns
         end_ns = now_ns if is_silent else self._contact_ns
         knows_cluster_time = self._group.is_current or (silence is not None and silence.is_over)

@@ -406,6 +406,27 @@ def test_repeated_long_tasks_do_not_add_up_to_an_outage(task_ms: int) -> None:
         assert not outages_of(cluster[2]).is_holding
 
 
+@pytest.mark.parametrize("node_ticks", [True, False], ids=["tick after the heartbeat", "tick before it"])
+def test_consecutive_long_commands_disconnect_nobody(node_ticks: bool) -> None:
+    """In a pipeline, the next command starts before a tick has seen the heartbeats that were waiting."""
+    cluster = three_nodes(leader_wait_ms=1000)
+    node = cluster[2]
+    client = node.connect_standalone()
+    for _ in range(2):
+        node.is_stopped = True
+        cluster.run(1500)
+        node.is_stopped = False
+        node.tick()
+        cluster[1].group.confirm_contact()  # sends a heartbeat
+        cluster.settle()
+        assert node.core.leader_message_ns == node.clock.now_ns()
+        if node_ticks:
+            node.tick()
+    cluster.run(300)
+    assert not client.is_closed
+    assert outages_of(node).count == 0
+
+
 def test_repeated_long_tasks_do_not_hide_a_partition() -> None:
     cluster = three_nodes()
     cluster.isolate(2)
