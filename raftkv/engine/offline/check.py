@@ -25,7 +25,6 @@ from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.log.backends import Storage, is_replica, storage_of
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.corruption import SUSPECT_FILE
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -95,7 +94,7 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
 
 
 def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:
-    """Check a data directory without scanning the state's rows. The caller must hold `locked_for_reading`.
+    """Verify all checksums, without decoding the state's rows. The caller must hold `locked_for_reading`.
 
     `storage` is required if the Raft log uses a custom backend. Raises DataDirRefused if it is required but
     not given, or if `path` is not a data directory. I/O errors may raise OSError.
@@ -133,8 +132,7 @@ class _DirectoryCheck:
             self._check_incoming()
             if check_rows is not None and report.applied is not None and not is_replica(self._path):
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
-            needs_tables = check_rows is not None or (self._state_path / SUSPECT_FILE).exists()
-            if needs_tables and not self._findings.has("state"):  # avoid listing a corrupt block twice
+            if not self._findings.has("state"):  # avoid listing a corrupt block twice
                 check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report

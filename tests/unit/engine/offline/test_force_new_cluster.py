@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from collections.abc import Callable
+from contextlib import closing
 from itertools import groupby
 from pathlib import Path
 
@@ -31,7 +33,7 @@ from tests.unit.engine.offline.closed_node import (
 )
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import end_after
-from tests.unit.engine.storage.states import send, snapshot_at
+from tests.unit.engine.storage.states import flip_bit, largest_table, send, snapshot_at
 
 
 class _Crash(BaseException):
@@ -237,6 +239,17 @@ def test_corrupt_directory_is_rejected(copy: Path) -> None:
     content = bytearray(wal.read_bytes())
     content[50] ^= 1
     wal.write_bytes(content)
+    with pytest.raises(DataDirRefused, match="from corrupt data"):
+        planned(copy)
+
+
+@pytest.mark.parametrize("corrupt", [flip_bit, Path.unlink])
+def test_corrupt_state_table_is_rejected(copy: Path, corrupt: Callable[[Path], None]) -> None:
+    """The only voter cannot resync, and the operator is told to empty the other survivors."""
+    with closing(KvStore(copy / "state", create=False)) as store:
+        store.compact(keep_free_bytes=0)
+        store.write({}, [], store.applied)  # so that opening the state reads only a newer table
+    corrupt(largest_table(copy / "state"))
     with pytest.raises(DataDirRefused, match="from corrupt data"):
         planned(copy)
 
