@@ -35,10 +35,7 @@ def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextM
 
     Both opening and reading raise StorageFailure on I/O errors or corruption.
     """
-    options = state_options(_CACHE_BYTES)
-    # Open all SST files up front, to detect missing ones.
-    options.set_max_open_files(-1)
-    return open_read_only(path, options, what="the state", scratch=scratch)
+    return open_read_only(path, state_options(_CACHE_BYTES), what="the state", scratch=scratch)
 
 
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from rocksdict import Rdict, WriteBatch
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
 from raftkv.engine.offline.check import Report, check_fully, check_quickly, locked_for_reading
 from raftkv.engine.offline.findings import FINDINGS_MAX
+from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import encode_fields
@@ -27,6 +29,7 @@ from raftkv.engine.storage.log.rows import (
 from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.system import open_descriptors
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
@@ -412,6 +415,19 @@ def test_quick_check_reads_no_rows(copy: Path) -> None:
     """Other commands run this check first, so it must not take hours."""
     change_state(copy, {b"\x09": b""})
     assert check_quickly(copy, ignore_progress).is_intact
+
+
+def test_offline_tools_do_not_open_all_tables_at_once(tmp_path: Path) -> None:
+    """A state of 64 GB has more tables than a shell's usual limit of open files."""
+    tables_count = 24
+    with closing(KvStore(tmp_path, create=True)) as store:
+        store.allow_compactions(False)
+        for index in range(tables_count):
+            store.write({}, [], AppliedState(index, 1))
+            store.flush()
+    open_count = len(open_descriptors())
+    with closed_state(tmp_path):
+        assert len(open_descriptors()) - open_count < tables_count
 
 
 def test_leftovers_are_notes(copy: Path) -> None:
