@@ -20,6 +20,7 @@ from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.log.backends import Storage, open_log, storage_of
+from raftkv.engine.storage.replacement import keep_replaced
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership, initial_membership
@@ -115,6 +116,8 @@ def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
         # Any partially received snapshot came from a lost leader.
         with disk_failures(f"removing {data_dir.incoming_path}"):
             remove_tree(data_dir.incoming_path)
+        with disk_failures(f"keeping the files that were set aside in {path}"):
+            keep_replaced(data_dir.path)
         # Save the new id first, because under the old id the lost nodes would count this node's votes.
         cluster_id = os.urandom(_CLUSTER_ID_BYTES)
         data_dir.replace_cluster_id(cluster_id)

@@ -49,13 +49,27 @@ def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[
             os.rename(path / name, moving / name)
         sync_directory(moving)
         sync_directory(path)
-        os.rename(moving, replaced if may_delete(moving) else kept)
+        if may_delete(moving):
+            os.rename(moving, replaced)
+        else:
+            keep_replaced(path)
+            os.rename(moving, kept)
     sync_directory(path)
 
 
 def replaced_in(path: Path) -> list[Path]:
     """Return the `replaced-<nonce>/` subdirectories, which hold deletable data from the node's former ids."""
     return sorted(path.glob("replaced-" + "[0-9a-f]" * _NONCE_DIGITS))
+
+
+def keep_replaced(path: Path) -> None:
+    """Durably rename each `replaced-<nonce>/` to `kept-<nonce>/`, which is never deleted. Raises OSError.
+
+    Call this before the node changes clusters. Becoming a voter there does not prove that it has that data.
+    """
+    for directory in replaced_in(path):
+        os.rename(directory, path / directory.name.replace("replaced", "kept"))
+        sync_directory(path)
 
 
 def remove_replaced(path: Path) -> None:

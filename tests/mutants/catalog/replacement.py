@@ -62,6 +62,12 @@ MUTANTS = (
         failure="AssertionError: files of an unknown cluster are deleted",
     ),
     Mutant(
+        "old_files_are_deleted_in_a_forced_cluster",
+        edited(replacement.keep_replaced, "replaced_in(path)", "()"),
+        killed_by="unit/engine/offline/test_force_new_cluster.py::test_files_of_a_former_id_are_kept",
+        failure="AssertionError: the former files are deleted",
+    ),
+    Mutant(
         "old_files_are_deleted_immediately",
         returning(node, "_has_final_role", True),
         killed_by=f"{_TESTS}::test_old_files_are_kept_until_the_new_id_votes",

@@ -166,6 +166,15 @@ def test_partial_snapshot_is_deleted(copy: Path, tmp_path: Path) -> None:
     assert not (copy / "incoming").exists()
 
 
+def test_files_of_a_former_id_are_kept(copy: Path) -> None:
+    """The cluster was lost before the node had caught up under its new id, so they may be the best copy."""
+    (copy / "replaced-0123abcd" / "log").mkdir(parents=True)
+    force_new_cluster(planned(copy))
+    with closing(DataDir.open(copy, 2)) as data_dir:
+        data_dir.remove_replaced_files()  # as a node does once it is a voter
+    assert (copy / "kept-0123abcd" / "log").exists(), "the former files are deleted"
+
+
 def test_initial_members_count_when_no_membership_was_ever_written(copy: Path) -> None:
     """For example, if the first leader was lost immediately."""
     store = LogStore(copy / "log", create=False)

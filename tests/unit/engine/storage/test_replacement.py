@@ -85,6 +85,15 @@ def test_after_any_crash_each_id_has_only_its_own_files(tmp_path: Path) -> None:
             break
 
 
+def test_earlier_files_are_kept_too_if_their_cluster_is_unknown(tmp_path: Path) -> None:
+    make_old(tmp_path)
+    (tmp_path / "replaced-0123abcd").mkdir()
+    (tmp_path / "IDENTITY").write_bytes(b"corrupt")
+    save_next_identity(tmp_path, NEW, [1])
+    start(tmp_path)
+    assert sorted(path.name for path in tmp_path.glob("*-*")) == ["kept-0123abcd", "kept-6e6e6e6e"]
+
+
 def test_each_step_is_durable_before_the_next(tmp_path: Path) -> None:
     make_old(tmp_path)
     with recorded(tmp_path) as calls:
