@@ -182,6 +182,8 @@ class SqliteLog:
     def _failures(self, verb: str) -> Iterator[None]:
         try:
             yield
+        except UnicodeDecodeError as error:  # SQLite's error message quotes the corrupt bytes
+            raise LogCorrupted(None, f"{self._path}: malformed database schema") from error
         except (sqlite3.Error, OSError) as error:
             if getattr(error, "sqlite_errorname", "") in _READ_ERRORS:
                 raise ReadFailed(f"reading the Raft log at {self._path}", error) from error

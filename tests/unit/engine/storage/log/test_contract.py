@@ -223,6 +223,14 @@ def test_sqlite_rejects_corrupt_rows(corruption: str, tmp_path: Path) -> None:
         BufferedLog(SqliteLog(tmp_path / "log", create=False))
 
 
+def test_sqlite_rejects_a_flipped_bit_in_its_schema(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    filled_sqlite_log(path).close()
+    path.write_bytes(path.read_bytes().replace(b"TABLE entries", b"\xd4ABLE entries"))
+    with pytest.raises(LogCorrupted):
+        SqliteLog(path, create=False)
+
+
 @pytest.mark.parametrize("content", [None, b"", b"garbage" * 1000], ids=["missing", "empty", "garbage"])
 def test_sqlite_rejects_a_file_without_a_log(content: bytes | None, tmp_path: Path) -> None:
     path = tmp_path / "log"
