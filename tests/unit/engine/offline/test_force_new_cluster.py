@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 
@@ -192,9 +193,10 @@ def test_interrupted_recovery_can_be_repeated(
 ) -> None:
     """Crash at each call that makes data durable. The node never becomes leader under the old id."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a crash leaves temporary directories
+    plan = planned(intact)
     for calls_before in range(100):
         path = Path(shutil.copytree(intact, tmp_path / str(calls_before)))
-        recovery = planned(path)
+        recovery = replace(plan, report=replace(plan.report, path=path))
         try:
             with end_after(calls_before, crash):
                 force_new_cluster(recovery)
