@@ -7,6 +7,7 @@ A checksum lets a node tell a corrupt file, which it can recover from, from one 
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -59,4 +60,8 @@ def _version_in(path: Path) -> int | None:
 
 def _decode(content: bytes) -> tuple[int, int, str]:
     """Return (format, cluster version, required release). Raises ValueError if `content` is corrupt."""
+    # Formats 1 to 10 were a line of text. They are recognized so that the node refuses to start. Otherwise
+    # the file would count as corrupt, and the node would treat an intact directory as lost data.
+    if line := re.match(rb"raftkv (10|[1-9])\b", content):
+        return int(line[1]), 0, ""
     return decode_fields(content, lambda each: (int(each["format"]), int(each["level"]), str(each["needs"])))

@@ -230,10 +230,19 @@ def test_state_that_no_pointer_names_is_found(copy: Path) -> None:
     assert [part for part, _ in found_in(copy)] == ["STATE"]
 
 
-@pytest.mark.parametrize("number", [13, 99])
-def test_another_format_is_refused_unchanged_and_is_not_corrupt(copy: Path, number: int) -> None:
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"raftkv 3\n",
+        b"raftkv 4, level 5, needs raftkv 0.5.0\n",
+        b"raftkv 10, level 1, needs raftkv 0.1.0\n",
+        *[encode_fields({"format": number, "level": 1, "needs": "0.1.0"}) for number in (11, 13, 99)],
+    ],
+    ids=["3", "4", "10", "11", "13", "99"],
+)
+def test_another_format_is_refused_unchanged_and_is_not_corrupt(copy: Path, content: bytes) -> None:
     """A node would replace a corrupt directory automatically."""
-    (copy / "FORMAT").write_bytes(encode_fields({"format": number, "level": 1, "needs": "0.1.0"}))
+    (copy / "FORMAT").write_bytes(content)
     before = fingerprint(copy)
     with pytest.raises(DataDirRefused, match="does not support format"), locked_for_reading(copy):
         pass
