@@ -100,8 +100,11 @@ def show(parts: Mapping[str, str]) -> None:
 
 
 def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
-    """Update these parts and their short forms in every page that has a marker for them."""
-    parts = dict(parts)
+    """Update these parts and their short forms in every page that has a marker for them.
+
+    The commit is omitted, because docs/internals/verification.md lists the commits of all measurements.
+    """
+    parts = {name: re.sub(r"\sat\scommit\s\w+", "", text) for name, text in parts.items()}
     for name, heading in _SHORT_HEADINGS.items():
         if name in parts:
             parts[f"{name}-short"] = _shortened(parts[name], heading)

@@ -81,7 +81,8 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
     runs = [run_of(system, name, 100, cores=1) for system in systems for name in ("mix", "get", "alone")]
     page = tmp_path / "page.md"
     page.write_text("<!-- benchmarks: applications-short -->\n<!-- end -->")
-    report.publish(report.parts_of(Results(systems, "Measured on 1.5 cores. Details.", runs=runs)), [page])
+    setup = "Measured at commit 0123abcd on 1.5 cores. Details."
+    report.publish(report.parts_of(Results(systems, setup, runs=runs)), [page])
     assert page.read_text().splitlines()[2:-2] == [
         "| Loopback | raftkv compiled | raftkv |",
         "|---|---|---|",
