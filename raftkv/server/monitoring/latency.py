@@ -6,7 +6,7 @@ and `event-loop` (event loop lag). LATENCY HISTOGRAM is based on a sample of cal
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, zip_longest
 from types import MappingProxyType
 from typing import Final
@@ -15,6 +15,7 @@ from raftkv.server.core.command_table import (
     CommandSpec,
     CommandTable,
     Needs,
+    Trait,
     check_count,
     decode_text,
     integer_of,
@@ -205,68 +206,33 @@ def on_slowlog_reset(statistics: Statistics, _session: Session, _args: list[byte
     return OK
 
 
+_Handler = Callable[[Statistics, Session, list[bytes]], Reply]
+
+
+def _latency(name: str, arity: int, handler: _Handler, *traits: Trait) -> CommandSpec:
+    return command(name, arity, Needs(Statistics, handler), "admin noscript loading stale", traits=traits)
+
+
+def _slowlog(name: str, arity: int, handler: _Handler, *traits: Trait) -> CommandSpec:
+    return command(
+        name, arity, Needs(Statistics, handler), "admin loading stale", traits=["about_node", *traits]
+    )
+
+
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "latency",
-        command(
-            "latency|doctor",
-            2,
-            Needs(Statistics, on_doctor),
-            "admin noscript loading stale",
-            traits=["only_reads"],
-        ),
-        command(
-            "latency|graph",
-            3,
-            Needs(Statistics, on_graph),
-            "admin noscript loading stale",
-            traits=["only_reads"],
-        ),
-        command(
-            "latency|histogram",
-            -2,
-            Needs(Statistics, on_histogram),
-            "admin noscript loading stale",
-            traits=["only_reads"],
-        ),
-        command(
-            "latency|history",
-            3,
-            Needs(Statistics, on_history),
-            "admin noscript loading stale",
-            traits=["only_reads"],
-        ),
-        command(
-            "latency|latest",
-            2,
-            Needs(Statistics, on_latest),
-            "admin noscript loading stale",
-            traits=["only_reads"],
-        ),
-        command("latency|reset", -2, Needs(Statistics, on_reset), "admin noscript loading stale"),
+        _latency("latency|doctor", 2, on_doctor, "only_reads"),
+        _latency("latency|graph", 3, on_graph, "only_reads"),
+        _latency("latency|histogram", -2, on_histogram, "only_reads"),
+        _latency("latency|history", 3, on_history, "only_reads"),
+        _latency("latency|latest", 2, on_latest, "only_reads"),
+        _latency("latency|reset", -2, on_reset),
     ),
     container(
         "slowlog",
-        command(
-            "slowlog|get",
-            -2,
-            Needs(Statistics, on_slowlog_get),
-            "admin loading stale",
-            traits=["only_reads", "about_node"],
-        ),
-        command(
-            "slowlog|len",
-            2,
-            Needs(Statistics, on_slowlog_len),
-            "admin loading stale",
-            traits=["only_reads", "about_node"],
-        ),
-        command(
-            "slowlog|reset",
-            2,
-            Needs(Statistics, on_slowlog_reset),
-            "admin loading stale",
-            traits=["about_node"],
-        ),
+        _slowlog("slowlog|get", -2, on_slowlog_get, "only_reads"),
+        _slowlog("slowlog|len", 2, on_slowlog_len, "only_reads"),
+        _slowlog("slowlog|reset", 2, on_slowlog_reset),
     ),
 )

@@ -371,41 +371,26 @@ def read_switch(args: list[bytes]) -> bool:
     return word == b"on"
 
 
+_FOR_ALL: Final = "noscript loading stale"
+_ADMIN: Final = f"admin {_FOR_ALL}"
+
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "client",
-        command("client|id", 2, lambda session, _: session.client_id, "noscript loading stale", "connection"),
-        command(
-            "client|setname",
-            3,
-            on_setname,
-            "noscript loading stale",
-            "connection",
-            traits=["needs_connection"],
-        ),
-        command("client|getname", 2, on_getname, "noscript loading stale", "connection"),
-        command(
-            "client|setinfo",
-            4,
-            on_setinfo,
-            "noscript loading stale",
-            "connection",
-            traits=["needs_connection"],
-        ),
+        command("client|id", 2, lambda session, _: session.client_id, _FOR_ALL, "connection"),
+        command("client|setname", 3, on_setname, _FOR_ALL, "connection", traits=["needs_connection"]),
+        command("client|getname", 2, on_getname, _FOR_ALL, "connection"),
+        command("client|setinfo", 4, on_setinfo, _FOR_ALL, "connection", traits=["needs_connection"]),
         command("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
-        command(
-            "client|list", -2, on_list, "admin noscript loading stale", "connection", traits=["only_reads"]
-        ),
-        command("client|info", 2, on_info, "noscript loading stale", "connection"),
-        command("client|kill", -3, on_kill, "admin noscript loading stale", "connection"),
-        command("client|pause", -3, on_pause, "admin noscript loading stale", "connection"),
-        command("client|unpause", 2, on_unpause, "admin noscript loading stale", "connection"),
-        command("client|unblock", -3, on_unblock, "admin noscript loading stale", "connection"),
-        command(
-            "client|reply", 3, on_reply, "noscript loading stale", "connection", traits=["needs_connection"]
-        ),
-        command("client|no-evict", 3, on_no_evict, "admin noscript loading stale", "connection"),
-        command("client|no-touch", 3, on_no_touch, "noscript loading stale", "connection"),
+        command("client|list", -2, on_list, _ADMIN, "connection", traits=["only_reads"]),
+        command("client|info", 2, on_info, _FOR_ALL, "connection"),
+        command("client|kill", -3, on_kill, _ADMIN, "connection"),
+        command("client|pause", -3, on_pause, _ADMIN, "connection"),
+        command("client|unpause", 2, on_unpause, _ADMIN, "connection"),
+        command("client|unblock", -3, on_unblock, _ADMIN, "connection"),
+        command("client|reply", 3, on_reply, _FOR_ALL, "connection", traits=["needs_connection"]),
+        command("client|no-evict", 3, on_no_evict, _ADMIN, "connection"),
+        command("client|no-touch", 3, on_no_touch, _FOR_ALL, "connection"),
         *CACHING_SPECS,
         categories="connection",
     ),

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.server.core.checks import not_served
-from raftkv.server.core.command_table import CommandSpec, KeySpec, Trait, check_count
+from raftkv.server.core.command_table import NO_KEYS, CommandSpec, KeySpec, Trait, check_count
 from raftkv.server.core.commands.specs import command, container
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.slots import slot_of
@@ -146,57 +146,24 @@ _COUNTS: tuple[Trait, ...] = ("about_node", "counts_subscribers")
 _ONE = KeySpec(1, 1, 1, ("not_key",))
 _ALL = KeySpec(1, -1, 1, ("not_key",))
 
+
+def _subscribing(name: str, kind: TopicKind, keys: KeySpec = NO_KEYS) -> CommandSpec:
+    traits: list[Trait] = ["while_subscribed", "needs_connection", "subscribes"]
+    return command(name, -2, partial(on_subscribe, kind), _SUBSCRIBES, "pubsub", keys=keys, traits=traits)
+
+
+def _unsubscribing(name: str, kind: TopicKind, keys: KeySpec = NO_KEYS) -> CommandSpec:
+    traits: list[Trait] = ["while_subscribed", "needs_connection"]
+    return command(name, -1, partial(on_unsubscribe, kind), _SUBSCRIBES, "pubsub", keys=keys, traits=traits)
+
+
 COMMANDS: tuple[CommandSpec, ...] = (
-    command(
-        "subscribe",
-        -2,
-        partial(on_subscribe, CHANNEL),
-        _SUBSCRIBES,
-        "pubsub",
-        traits=["while_subscribed", "needs_connection", "subscribes"],
-    ),
-    command(
-        "psubscribe",
-        -2,
-        partial(on_subscribe, PATTERN),
-        _SUBSCRIBES,
-        "pubsub",
-        traits=["while_subscribed", "needs_connection", "subscribes"],
-    ),
-    command(
-        "ssubscribe",
-        -2,
-        partial(on_subscribe, SHARD),
-        _SUBSCRIBES,
-        "pubsub",
-        keys=_ALL,
-        traits=["while_subscribed", "needs_connection", "subscribes"],
-    ),
-    command(
-        "unsubscribe",
-        -1,
-        partial(on_unsubscribe, CHANNEL),
-        _SUBSCRIBES,
-        "pubsub",
-        traits=["while_subscribed", "needs_connection"],
-    ),
-    command(
-        "punsubscribe",
-        -1,
-        partial(on_unsubscribe, PATTERN),
-        _SUBSCRIBES,
-        "pubsub",
-        traits=["while_subscribed", "needs_connection"],
-    ),
-    command(
-        "sunsubscribe",
-        -1,
-        partial(on_unsubscribe, SHARD),
-        _SUBSCRIBES,
-        "pubsub",
-        keys=_ALL,
-        traits=["while_subscribed", "needs_connection"],
-    ),
+    _subscribing("subscribe", CHANNEL),
+    _subscribing("psubscribe", PATTERN),
+    _subscribing("ssubscribe", SHARD, _ALL),
+    _unsubscribing("unsubscribe", CHANNEL),
+    _unsubscribing("punsubscribe", PATTERN),
+    _unsubscribing("sunsubscribe", SHARD, _ALL),
     command("publish", 3, partial(on_publish, False), _PUBLISHES, "pubsub", traits=_WRITES),
     command("spublish", 3, partial(on_publish, True), _PUBLISHES, "pubsub", keys=_ONE, traits=_WRITES),
     container(

@@ -221,53 +221,32 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
 _read: Final = partial(read_command, "list")
 _write: Final = partial(write_command, "list")
 
+
+def _pushing(name: str, is_left: bool, *, event: bytes) -> CommandSpec:
+    handler = partial(on_push, is_left)
+    bulk_handler = partial(push_each, is_left)
+    return _write(
+        name, -3, handler, "denyoom fast", INSERT_KEY, bulk_handler, traits=["keeps_open"], event=event
+    )
+
+
+def _popping(name: str, is_left: bool, *, event: bytes) -> CommandSpec:
+    handler = partial(on_pop, is_left)
+    bulk_handler = partial(pop_each, is_left)
+    return _write(name, -2, handler, "fast", POP_KEY, bulk_handler, traits=["keeps_open"], event=event)
+
+
 COMMANDS: tuple[CommandSpec, ...] = (
-    _write(
-        "lpush",
-        -3,
-        partial(on_push, _LEFT),
-        "denyoom fast",
-        INSERT_KEY,
-        partial(push_each, _LEFT),
-        traits=["keeps_open"],
-        event=b"l:lpush",
-    ),
-    _write(
-        "rpush",
-        -3,
-        partial(on_push, _RIGHT),
-        "denyoom fast",
-        INSERT_KEY,
-        partial(push_each, _RIGHT),
-        traits=["keeps_open"],
-        event=b"l:rpush",
-    ),
+    _pushing("lpush", _LEFT, event=b"l:lpush"),
+    _pushing("rpush", _RIGHT, event=b"l:rpush"),
     _write(
         "lpushx", -3, partial(on_push, _LEFT, creates=False), "denyoom fast", INSERT_KEY, event=b"l:lpush"
     ),
     _write(
         "rpushx", -3, partial(on_push, _RIGHT, creates=False), "denyoom fast", INSERT_KEY, event=b"l:rpush"
     ),
-    _write(
-        "lpop",
-        -2,
-        partial(on_pop, _LEFT),
-        "fast",
-        POP_KEY,
-        partial(pop_each, _LEFT),
-        traits=["keeps_open"],
-        event=b"l:lpop",
-    ),
-    _write(
-        "rpop",
-        -2,
-        partial(on_pop, _RIGHT),
-        "fast",
-        POP_KEY,
-        partial(pop_each, _RIGHT),
-        traits=["keeps_open"],
-        event=b"l:rpop",
-    ),
+    _popping("lpop", _LEFT, event=b"l:lpop"),
+    _popping("rpop", _RIGHT, event=b"l:rpop"),
     _write("lmpop", -4, on_lmpop, "movablekeys", MULTI_POP_KEYS, event=None),
     _write("lmove", 5, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"], event=None),
     _write("rpoplpush", 3, on_lmove, "denyoom", MOVE_KEYS, traits=["keeps_open"], event=None),

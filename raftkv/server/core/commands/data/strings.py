@@ -16,7 +16,7 @@ from xxhash import xxh3_64_hexdigest
 
 from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, Sliced, in_slices, integer_of
 from raftkv.server.core.commands.data.expiry import EXPIRY_WORDS, ExpiryUnit, on_persist, read_expiry
-from raftkv.server.core.commands.data.steps import refusal, wrong_arity
+from raftkv.server.core.commands.data.steps import INSERT_KEY, POP_KEY, refusal, wrong_arity
 from raftkv.server.core.commands.specs import (
     RO_ACCESS_KEY,
     RO_KEY,
@@ -458,6 +458,10 @@ def _counter(name: str, arity: int, handler: Handler, *, event: bytes) -> Comman
     return command(name, arity, handler, flags, "string", keys=RW_ACCESS_UPDATE_KEY, event=event)
 
 
+def _expiring(name: str, unit: ExpiryUnit) -> CommandSpec:
+    return command(name, 4, partial(on_setex, unit), "write denyoom", "string", keys=_ONE_SET, event=None)
+
+
 COMMANDS: tuple[CommandSpec, ...] = (
     command("get", 2, on_get, "readonly fast", "string", keys=RO_ACCESS_KEY, bulk_handler=on_many_gets),
     command(
@@ -479,36 +483,12 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=KeySpec(1, 1, 1, ("OW", "insert")),
         event=b"$:set",
     ),
-    command(
-        "setex",
-        4,
-        partial(on_setex, ExpiryUnit.SECONDS),
-        "write denyoom",
-        "string",
-        keys=_ONE_SET,
-        event=None,
-    ),
-    command(
-        "psetex",
-        4,
-        partial(on_setex, ExpiryUnit.MILLISECONDS),
-        "write denyoom",
-        "string",
-        keys=_ONE_SET,
-        event=None,
-    ),
+    _expiring("setex", ExpiryUnit.SECONDS),
+    _expiring("psetex", ExpiryUnit.MILLISECONDS),
     command(
         "getset", 3, on_getset, "write denyoom fast", "string", keys=RW_ACCESS_UPDATE_KEY, event=b"$:set"
     ),
-    command(
-        "getdel",
-        2,
-        on_getdel,
-        "write fast",
-        "string",
-        keys=KeySpec(1, 1, 1, ("RW", "access", "delete")),
-        event=b"g:del",
-    ),
+    command("getdel", 2, on_getdel, "write fast", "string", keys=POP_KEY, event=b"g:del"),
     command(
         "delex",
         -2,
@@ -549,15 +529,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         keys=KeySpec(flags=("OW", "update"), count_at=1, counted_step=2),
         event=None,
     ),
-    command(
-        "append",
-        3,
-        on_append,
-        "write denyoom fast",
-        "string",
-        keys=KeySpec(1, 1, 1, ("RW", "insert")),
-        event=b"$:append",
-    ),
+    command("append", 3, on_append, "write denyoom fast", "string", keys=INSERT_KEY, event=b"$:append"),
     command("strlen", 2, on_strlen, "readonly fast", "string", keys=RO_KEY),
     command("getrange", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
     command("substr", 4, on_getrange, "readonly", "string", keys=RO_ACCESS_KEY),
