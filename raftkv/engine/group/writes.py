@@ -96,11 +96,6 @@ class Writes:
         return bool(len(self.queue) or self._pending.unanswered() or self._outbox.has_unanswered)
 
     @property
-    def has_forwarded(self) -> bool:
-        """True if a client is waiting for the result of a forwarded write."""
-        return self._outbox.has_unanswered
-
-    @property
     def is_empty(self) -> bool:
         """True if no write is queued, proposed or forwarded.
 

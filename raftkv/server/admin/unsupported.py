@@ -11,8 +11,6 @@ from dataclasses import replace
 from raftkv.server.core.command_table import CommandSpec, KeySpec
 from raftkv.server.core.commands.connection.connection import module_list
 from raftkv.server.core.commands.specs import command, container, flagged_local, unsupported
-from raftkv.server.core.resp.replies import Reply
-from raftkv.server.core.session.session import Session
 
 _REPLICATION = (
     "nodes follow the elected leader automatically. Use RAFT ADD to add a node, and CLUSTER FAILOVER to "
@@ -29,10 +27,6 @@ _DEBUG = (
 )
 _HYPERLOGLOG = "it is an internal Redis testing command. Use GET to read the registers of a HyperLogLog"
 _MODULES = "raftkv cannot load modules"
-
-
-def _on_module_list(_session: Session, _args: list[bytes]) -> Reply:
-    return module_list()
 
 
 _MOVED_KEY = KeySpec(3, 3, 1, ("RW", "access", "delete"))
@@ -53,7 +47,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
     unsupported("pfselftest", 1, _HYPERLOGLOG, "admin", "hyperloglog"),
     container(
         "module",
-        command("module|list", 2, _on_module_list, "admin noscript", traits=["only_reads"]),
+        command("module|list", 2, lambda *_: module_list(), "admin noscript", traits=["only_reads"]),
         unsupported("module|load", -3, _MODULES, _MODULE_FLAGS),
         unsupported("module|loadex", -3, _MODULES, _MODULE_FLAGS),
         unsupported("module|unload", 3, _MODULES, _MODULE_FLAGS),

@@ -66,8 +66,4 @@ def member_named(shards: Shards, session: Session, name: bytes) -> tuple[KnownSh
         for member in shard.report.members:
             if shard.name_of(member) == name.lower():
                 return shard, member
-    raise CommandError(unknown_node(name))
-
-
-def unknown_node(name: bytes) -> Error:
-    return Error(f"ERR Unknown node {printable_at_end(name)}")
+    raise CommandError(Error(f"ERR Unknown node {printable_at_end(name)}"))
