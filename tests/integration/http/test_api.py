@@ -13,7 +13,6 @@ from urllib.parse import quote
 
 import pytest
 
-from raftkv.server.core.clients.errors import NO_LEADER
 from tests.integration.http.client import fetch, status_of
 from tests.support.cluster import Cluster, NodeProcess
 
@@ -65,18 +64,6 @@ def test_listing_continues_at_the_cursor(call: Any) -> None:
     assert {key for page in pages for key in page["keys"]} == keys
 
 
-def test_conditions(call: Any) -> None:
-    path = "/v1/keys/guarded"
-    assert call("PUT", path, b"1", {"If-Match": "*"}).status == 412
-    first = call("PUT", path, b"1", {"If-None-Match": "*"}).headers["ETag"]
-    assert call("PUT", path, b"2", {"If-None-Match": "*"}).status == 412
-    second = call("PUT", path, b"2", {"If-Match": first}).headers["ETag"]
-    assert call("PUT", path, b"3", {"If-Match": first}).status == 412
-    assert call("DELETE", path, None, {"If-Match": first}).status == 412
-    assert call("GET", path).headers["ETag"] == second
-    assert call("DELETE", path, None, {"If-Match": second}).status == 204
-
-
 def test_if_match_takes_a_list_and_the_digest_of_a_redis_client(nodes: Cluster, call: Any) -> None:
     path = "/v1/keys/listed"
     etag = call("PUT", path, b"1").headers["ETag"]
@@ -110,18 +97,6 @@ def test_request_with_an_idempotency_key_has_one_effect_and_one_response(nodes: 
     assert 0 < nodes.wait_for_leader().ask("TTL", "idempotency:default:e") <= 24 * 3600
 
 
-def test_each_user_has_its_own_idempotency_keys(nodes: Cluster, call: Any) -> None:
-    def add_one(login: str) -> Any:
-        return call("POST", "/v1/commands", ["INCR", "shared"], {"Idempotency-Key": "same"}, login=login).json
-
-    leader = nodes.wait_for_leader()
-    leader.ask("ACL", "SETUSER", "ada", "on", ">secret", "~shared", "+incr")
-    rules = "+once ~idempotency:ada:*"
-    assert add_one("ada:secret") == {"error": f"NOPERM Idempotency-Key requires the ACL rules {rules}"}
-    leader.ask("ACL", "SETUSER", "ada", *rules.split())
-    assert [add_one(login)["result"] for login in ("ada:secret", "", "ada:secret", "")] == [1, 2, 1, 2]
-
-
 def test_concurrent_conditional_writes_lose_no_update(nodes: Cluster, call: Any) -> None:
     def add_one(node: NodeProcess) -> bool:
         found = fetch(node.http_port, "GET", "/v1/keys/sum")
@@ -152,16 +127,6 @@ def test_commands_and_replies_as_json(call: Any, command: object, result: object
     assert call("POST", "/v1/commands", command).json == {"result": result}
 
 
-@pytest.mark.parametrize(
-    "error", ["TRYAGAIN x", NO_LEADER.text, "MISCONF x", "NOPERM x", "WRONGTYPE x", "ERR x"]
-)
-def test_error_of_a_script_that_has_written_has_its_own_status(call: Any, error: str) -> None:
-    script = "redis.call('set', 'written', ARGV[1]) return redis.error_reply(ARGV[1])"
-    failed = call("POST", "/v1/commands", ["EVAL", script, 0, error])
-    assert (failed.status, failed.json) == (422, {"error": error})
-    assert call("GET", "/v1/keys/written").body == error.encode()
-
-
 def test_only_the_option_block_makes_a_stream_read_blocking(call: Any) -> None:
     run = partial(call, "POST", "/v1/commands")
     run(["XGROUP", "CREATE", "s", "streams", "$", "MKSTREAM"])
@@ -175,11 +140,6 @@ def test_metrics_and_status_are_served_while_clients_are_paused(tmp_path: Path) 
         node = cluster.start_and_wait()
         node.ask("CLIENT", "PAUSE", 3_600_000, "ALL")
         assert [status_of(node.http_port, path) for path in ("/metrics", "/v1/status")] == [200, 200]
-
-
-def test_metrics_are_rejected_to_other_origins_but_not_to_unknown_host_names(call: Any) -> None:
-    assert call("GET", "/metrics", None, {"Origin": "http://evil.example"}).status == 403
-    assert call("GET", "/metrics", None, {"Host": "raftkv.monitoring.svc"}).status == 200
 
 
 def test_long_replies_arrive_intact(call: Any) -> None:
@@ -242,39 +202,6 @@ def test_refusals(call: Any, method: str, path: str, body: object, status: int, 
     refused = call(method, path, body)
     assert (refused.status, refused.json["error"][: len(error)]) == (status, error)
     assert call("GET", "/v1/keys/k").status == 404
-
-
-@pytest.mark.parametrize(
-    "headers",
-    [
-        {"Host": "evil.example:8001"},
-        {"Host": "evil.example", "Origin": "http://evil.example", "Sec-Fetch-Site": "same-origin"},
-        {"Host": "evil.example", "Authorization": "Basic ZGVmYXVsdDphbnk="},
-        {"Host": "127.0.0.1.evil.example"},
-        {"Host": "localhost:8001", "Origin": "http://localhost:3000"},
-        {"Origin": "http://evil.example"},
-        {"Origin": "null"},
-        {"Sec-Fetch-Site": "cross-site"},
-        {"Sec-Fetch-Site": "same-site"},
-    ],
-    ids=str,
-)
-def test_dns_rebinding_and_cross_site_requests_are_rejected(call: Any, headers: dict[str, str]) -> None:
-    assert call("POST", "/v1/commands", ["SET", "planted", 1], headers).status == 403
-    assert call("GET", "/v1/keys/planted", None, headers).status == 403
-    assert call("GET", "/v1/keys/planted").status == 404
-    assert call("GET", "/livez", None, headers).status == 200
-
-
-def test_own_names_and_those_in_http_hosts_are_accepted(call: Any) -> None:
-    call("POST", "/v1/commands", ["CONFIG", "SET", "http-hosts", "KV.example, proxy.example:8443"])
-    for headers in (
-        {"Host": "localhost:1", "Origin": "http://localhost:1", "Sec-Fetch-Site": "same-origin"},
-        {"Host": "[::1]:8001"},
-        {"Host": "kv.example:8001"},
-        {"Origin": "https://proxy.example:8443"},
-    ):
-        assert call("POST", "/v1/commands", ["PING"], headers).json == {"result": "PONG"}
 
 
 def test_every_node_shows_the_whole_cluster(nodes: Cluster, call: Any) -> None:

@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.http.connections import BUSY_MAX, HTTP_CONNECTIONS_MAX
 from tests.integration.http.client import basic, fetch, status_of
 from tests.support.certificates import Authority
@@ -54,44 +52,6 @@ def rest_of(connection: socket.socket) -> bytes:
         while chunk := connection.recv(1 << 16):
             data += chunk
     return data
-
-
-@pytest.mark.parametrize(
-    "path", ["/metrics", "/v1/status", "/v1/console", "/v1/keys", "/v1/members", "/v1/leader"]
-)
-def test_all_but_health_and_the_page_requires_authentication(call: Any, path: str) -> None:
-    for authorization in ("", basic("default:wrong"), basic("nobody:sesame"), "Bearer sesame", "Basic \xe9"):
-        refused = call("GET", path, None, {"Authorization": authorization} if authorization else {})
-        assert refused.status == 401
-        assert not refused.headers["WWW-Authenticate"].startswith("Basic"), "browsers would keep the login"
-    assert call("GET", path, None, {"Host": "any.example"}, login=ADMIN).status == 200
-
-
-def test_user_has_the_permissions_of_the_same_commands(call: Any) -> None:
-    rules = ["ACL", "SETUSER", "ann", "on", ">a:b", "~ann:*", "+get", "+set", "+raft|info"]
-    assert call("POST", "/v1/commands", rules, login=ADMIN).json == {"result": "OK"}
-    as_ann = partial(call, login="ann:a:b")
-    assert as_ann("PUT", "/v1/keys/ann:1?ttl=1000", b"x").status == 204
-    found = as_ann("GET", "/v1/keys/ann:1")
-    assert (found.body, found.headers["X-Ttl-Ms"]) == (b"x", None)
-    for request in (
-        "PUT /v1/keys/bob:1",
-        "DELETE /v1/keys/ann:1",
-        "GET /v1/keys",
-        "GET /metrics",
-        "POST /v1/leader",
-    ):
-        assert as_ann(*request.split()).status == 403, request
-    assert as_ann("GET", "/v1/console").json.keys() & {"user", "slow", "events"} == {"user"}
-    assert as_ann("GET", "/v1/console").json["can_list_keys"] is False
-    call("POST", "/v1/commands", ["ACL", "SETUSER", "ann", "off"], login=ADMIN)
-    assert as_ann("GET", "/v1/keys/ann:1").status == 401
-
-
-def test_metrics_can_be_opened(call: Any) -> None:
-    for word, status in (("yes", 200), ("no", 401)):
-        call("POST", "/v1/commands", ["CONFIG", "SET", "http-metrics-open", word], login=ADMIN)
-        assert call("GET", "/metrics").status == status
 
 
 def test_metrics_are_served_while_maxclients_is_reached(node: NodeProcess, call: Any) -> None:
@@ -145,12 +105,6 @@ def test_console_is_small_and_may_load_nothing_from_elsewhere(call: Any) -> None
     assert page.body == (CONSOLE / "index.html").read_bytes()
     policy = page.headers["Content-Security-Policy"].split("; ")
     assert {"default-src 'self'", "frame-ancestors 'none'"} <= {*policy}
-
-
-def test_protected_mode_covers_the_http_port() -> None:
-    with pytest.raises(ConfigError, match=r"http_bind: .* set requirepass"):
-        ServerConfig(http_port=8001, http_bind="0.0.0.0")
-    assert ServerConfig(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
 
 
 def test_https_takes_a_new_certificate_and_stalled_handshakes_do_not_block_other_clients(

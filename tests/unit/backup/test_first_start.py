@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
+from raftkv.admin.connection import AdminError
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.timeline import RestoreTarget
 from raftkv.backup.first_start import RestoreRequest, restore_if_new
@@ -13,6 +17,8 @@ from raftkv.engine.storage.directory import read_identity
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.ports import free_ports
 from tests.support.wire import LOOPBACK
+from tests.unit.backup.groups import CLUSTER_ID, archived_group, small_archive
+from tests.unit.backup.restoring import assert_is_restored
 from tests.unit.server.running import running_node
 
 
@@ -37,3 +43,22 @@ def test_a_running_cluster_is_remembered_instead_of_restored(tmp_path: Path) -> 
             assert (identity.seen_cluster_id, identity.restored) == (node.server.status().cluster_id, b"")
 
     asyncio.run(run())
+
+
+def test_a_cluster_with_a_successor_is_restored_only_with_consent_and_only_once(tmp_path: Path) -> None:
+    small_archive(tmp_path / "archive")
+    archive = Archive(str(tmp_path / "archive"))
+    successor = "c" * 32
+    with archived_group(archive.register(successor), 100) as group:
+        group.write("SET a 2")
+    port, peer_port = free_ports(2)
+    members = (Member(1, LOOPBACK, port, peer_port=peer_port),)
+    config = ServerConfig(
+        node_id=1, members=members, port=port, peer_port=peer_port, data_dir=str(tmp_path / "new")
+    )
+    request = RestoreRequest(lambda: archive, RestoreTarget(), cluster=CLUSTER_ID, superseded=())
+    with pytest.raises(AdminError, match=f"add --supersede {successor}"):
+        restore_if_new(request, config)
+    restore_if_new(replace(request, superseded=[successor]), config)
+    assert restore_if_new(request, config) == [f"nothing to restore: {config.data_dir} is not empty"]
+    assert_is_restored(tmp_path / "new")

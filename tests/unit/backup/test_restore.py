@@ -25,6 +25,7 @@ from raftkv.engine.storage.rocks import VIEW_PREFIX
 from raftkv.engine.version import encode_cluster_version
 from raftkv.raft.types import CLUSTER_VERSION
 from raftkv.server.core.config.settings import ServerConfig
+from tests.support.layouts import CREATE_ALL, EDIT_ALL
 from tests.unit.backup.groups import (
     CLUSTER_ID,
     ArchivedGroup,
@@ -104,6 +105,13 @@ def test_each_entry_is_restored_exactly(
     assert any(each.ranges for each in changes)
     for index, rows in expected.items():
         assert rows_at(group.cluster_archive.locate(RestoreTarget(index=index))) == rows
+
+
+def test_edits_of_every_layout_are_replayed(group: ArchivedGroup) -> None:
+    group.write(*CREATE_ALL)
+    group.add_snapshot()
+    group.write(*EDIT_ALL)
+    assert rows_at(group.cluster_archive.locate(RestoreTarget())) == group.replica.all_rows()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.core.commands.data.once import OTHER_COMMAND
+from raftkv.server.core.keyspace.pages import INLINE_BYTES_MAX
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.wire import error_prefix
 from tests.unit.server.core.clients.standalone import talk
@@ -37,6 +38,15 @@ def test_each_client_of_a_log_entry_gets_the_saved_reply_in_its_own_protocol() -
         client.send("ONCE a 60 LPOP missing")
     node.cluster.settle()
     assert [client.take() for client in clients] == [b"$-1\r\n", b"_\r\n"]
+
+
+def test_reply_that_needs_its_own_row_is_repeated_until_it_expires() -> None:
+    node = single_node()
+    value = bytes(INLINE_BYTES_MAX + 1)
+    node.ask([b"RPUSH", b"list", value, b"next"])
+    assert talk(node, "ONCE a 1 LPOP list", "ONCE a 1 LPOP list") == [value, value]
+    node.cluster.run(1100)
+    assert talk(node, "ONCE a 1 LPOP list") == [b"next"]
 
 
 def test_write_runs_again_after_its_record_has_expired() -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftkv.server.core.clients.blocking import TOO_MANY_WATCHED_KEYS
 from raftkv.server.core.executor.runner import TOO_LARGE, TOO_SLOW
 from raftkv.server.core.keyspace.layout import Found
 from raftkv.server.core.keyspace.scan import KeyScans
@@ -191,6 +192,13 @@ def test_a_watch_outlives_a_leader_change(change: str, reply: object) -> None:
     client.ask("WATCH a")
     cluster.elect(2).ask(change)
     assert client.ask("MULTI", "INCR c", "EXEC")[-1] == reply
+
+
+def test_a_pipelined_exec_does_not_run_after_its_watch_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = single_node()
+    monkeypatch.setattr(node.executor.listeners, "_bytes_max", 0)
+    error, *replies = node.ask(f"WATCH {'a' * 5000}", "MULTI", "INCR n", "EXEC", "GET n")
+    assert (str(error), replies) == (TOO_MANY_WATCHED_KEYS.text, [OK, QUEUED, None, None])
 
 
 def test_a_snapshot_breaks_all_watches() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,6 +16,7 @@ from raftkv.server.core.executor import long_reads
 from raftkv.server.core.session import tracking
 from raftkv.server.rdb.exports import Exports
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
+from tests.support.driven.parts import Socket
 from tests.support.wire import error_prefix
 
 APP = "ACL SETUSER app on >secret +@all ~a* &a*"
@@ -76,6 +78,67 @@ def test_another_request_between_allowed_gets_is_checked_separately(other: str, 
     node.ask("ACL SETUSER app on >secret ~[aA]* +get")
     assert ask(client := app_at(node), "GET a") == [None]
     assert ask(client, "GET a", other, "GET a") == [None, error, None]
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed", "denied"),
+    [
+        ("+@all %R~a", "GET a", "SET a 1, DEL a, GETDEL a, EXPIRE a 1, EVAL return 1 a"),
+        ("+@all %W~a", "SET a 1", "GET a, SET a 1 GET, INCR a, DUMP a"),
+        ("+@all ~a*", "COPY a a2", "COPY b a, RENAME a b, MSET a 1 b 1, ZUNIONSTORE a 1 b, WATCH b"),
+        ("+@all &a*", "PUBLISH ab x", "SUBSCRIBE a b, PSUBSCRIBE ab*, SSUBSCRIBE b, SPUBLISH b x"),
+        ("+mget ~a (+mget +set ~b)", "SET b 1", "SET a 1, MGET a b"),
+        (
+            "+@all ~* -@dangerous",
+            "GET a",
+            "MONITOR, SLOWLOG GET, FLUSHALL, SYNC, RAFT BACKUP BEGIN, RAFT IMPORT BEGIN id name",
+        ),
+        (
+            "+@all -@admin",
+            "PING",
+            "RAFT CONFIG RESET requirepass, RAFT SHARD INIT, RAFT REMOVE 1, ACL SETUSER app ~*",
+        ),
+        ("+@all -function -client|tracking", "CLIENT ID", "FUNCTION FLUSH, CLIENT TRACKING ON"),
+    ],
+)
+def test_each_kind_of_rule_restricts_its_user(rules: str, allowed: str, denied: str) -> None:
+    node = single_node()
+    node.ask(f"ACL SETUSER app on >secret {rules}")
+    client = app_at(node)
+    assert not isinstance(client.ask(allowed)[0], Exception)
+    for request in denied.split(", "):
+        assert ask(client, request) == ["NOPERM"], request
+
+
+@pytest.mark.parametrize("rule", ["off", "<secret", "resetpass"])
+def test_a_revoked_login_affects_only_new_connections(rule: str) -> None:
+    node = single_node()
+    node.ask(APP)
+    client = app_at(node)
+    node.ask(f"ACL SETUSER app {rule}")
+    assert ask(node.connect(), "AUTH app secret") + ask(client, "GET a") == ["WRONGPASS", None]
+
+
+@pytest.mark.parametrize(
+    ("setting", "name", "user"),
+    [
+        ("CN", "app", b"app"),
+        ("CN", "disabled", "NOAUTH"),
+        ("CN", "unknown", "NOAUTH"),
+        ("off", "app", b"default"),
+    ],
+)
+def test_a_certificate_authenticates_only_the_enabled_user_that_it_names(
+    monkeypatch: pytest.MonkeyPatch, setting: str, name: str, user: object
+) -> None:
+    node = single_node(tls_auth_clients_user=setting)
+    node.ask(APP, "ACL SETUSER disabled off +@all")
+    tls = SimpleNamespace(getpeercert=lambda: {"subject": [[("commonName", name)]]})
+    plain = Socket.get_extra_info
+    monkeypatch.setattr(
+        Socket, "get_extra_info", lambda self, key: tls if key == "ssl_object" else plain(self, key)
+    )
+    assert ask(node.connect(), "ACL WHOAMI") == [user]
 
 
 def test_passwords_are_neither_stored_nor_shown() -> None:

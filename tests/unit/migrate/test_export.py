@@ -1,0 +1,100 @@
+"""An export contains exactly the data of its restore point, or leaves no file."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raftkv.admin.connection import AdminError
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.timeline import RestoreTarget
+from raftkv.backup.restore import restored_state
+from raftkv.backup.selection import Selection
+from raftkv.migrate.export import export_backup, temporary_export
+from raftkv.raft.types import COMMAND
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.core.resp.replies import Error
+from raftkv.server.rdb.file_writer import Loader, write_rdb
+from tests.support.executor import Replica
+from tests.support.layouts import CREATE_ALL, LAYOUTS
+from tests.unit.backup.groups import CLUSTER_ID, archived_group, small_archive
+from tests.unit.migrate.rdb_files import steps_of
+
+LIBRARY = b"#!lua name=library\nredis.register_function('f', function() return 7 end)"
+
+
+def loaded(data: bytes) -> Replica:
+    replica = Replica()
+    for step in steps_of(data):
+        if step.command:
+            assert not isinstance(reply := replica.write(*step.command, db=step.db), Error), reply
+    return replica
+
+
+def archived(path: Path, *requests: str) -> Selection:
+    archive = Archive(str(path / "archive"))
+    with archived_group(archive.register(CLUSTER_ID)) as group:
+        group.write(*requests)
+    return Selection(archive, RestoreTarget())
+
+
+@pytest.mark.parametrize(("loader", "header"), [("redis", b"REDIS0012"), ("valkey", b"VALKEY080")])
+def test_all_layouts_databases_expiries_and_functions_are_exported(
+    tmp_path: Path, loader: Loader, header: bytes
+) -> None:
+    archive = Archive(str(tmp_path / "archive"))
+    with archived_group(archive.register(CLUSTER_ID)) as group:
+        group.write(*CREATE_ALL, *(f"PEXPIREAT {name} 9000000000001" for name in LAYOUTS))
+        group.write("XGROUP CREATE small-stream g 0", "XREADGROUP GROUP g c STREAMS small-stream >")
+        group.write("SWAPDB 0 3")
+        group.replica.apply([b"FUNCTION", b"LOAD", LIBRARY], [b"SET", b"lasting", b"1"], time_ms=100)
+        group.add_entry(COMMAND, group.replica.last_entry)
+        target = RestoreTarget(index=group.position.index)
+        group.write("SET lasting later")
+        export_backup(Selection(archive, target), tmp_path / "dump.rdb", loader)
+        data = (tmp_path / "dump.rdb").read_bytes()
+        assert data.startswith(header)
+        copy = loaded(data)
+        for name, layout in LAYOUTS.items():
+            for request in (
+                layout.read,
+                "PEXPIRETIME KEY",
+                "HPEXPIRETIME KEY FIELDS 2 0 1",
+                "XPENDING KEY g",
+            ):
+                args = request.replace("KEY", name).encode().split()
+                assert copy.read(*args, db=3) == group.replica.read(*args, db=3), args
+    assert copy.apply([b"GET", b"lasting"], [b"TTL", b"lasting"], [b"FCALL", b"f", b"0"]) == [b"1", -1, 7]
+
+
+@pytest.mark.parametrize(
+    "write", ["HSETEX h EX 9 FIELDS 1 a 1", f"XADD s 1 f {'x' * 16378}"], ids=["hash", "stream"]
+)
+def test_data_that_servers_encode_differently_needs_the_name_of_the_server(
+    tmp_path: Path, write: str
+) -> None:
+    with pytest.raises(AdminError, match="add --for"):
+        export_backup(archived(tmp_path, write), tmp_path / "dump.rdb", "both")
+    assert [path.name for path in tmp_path.iterdir()] == ["archive"]
+
+
+def test_an_existing_file_is_not_overwritten(tmp_path: Path) -> None:
+    (tmp_path / "dump.rdb").write_bytes(b"earlier")
+    with pytest.raises(AdminError, match="already exists"):
+        export_backup(archived(tmp_path, "SET a 1"), tmp_path / "dump.rdb", "both")
+    assert (tmp_path / "dump.rdb").read_bytes() == b"earlier"
+
+
+def test_a_pattern_must_match_the_whole_key(tmp_path: Path) -> None:
+    with temporary_export(archived(tmp_path, "MSET a 1 ab 2 b 3"), re.compile(b"a"), tmp_path) as path:
+        assert loaded(path.read_bytes()).read(b"MGET", b"a", b"ab", b"b") == [b"1", None, None]
+
+
+def test_a_shard_exports_only_its_own_slots(tmp_path: Path) -> None:
+    chunks: list[bytes] = []
+    slot = slot_of(b"a")
+    with restored_state(small_archive(tmp_path)) as path:
+        write_rdb({path: ((slot, slot + 1),)}, "both", lambda chunk, _: chunks.append(chunk))
+    assert loaded(b"".join(chunks)).read(b"MGET", b"a", b"b") == [b"1", None]

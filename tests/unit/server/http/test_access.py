@@ -1,0 +1,176 @@
+"""Access control and safe retries on the HTTP port of a node in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.core.clients.errors import NO_LEADER
+from raftkv.server.core.config.settings import ServerConfig
+from tests.integration.http.client import basic, fetch
+from tests.support.ports import free_ports
+from tests.unit.server.running import running_node
+
+ADMIN = "default:sesame"
+
+
+def with_node(**settings: Any) -> Callable[[Callable[[Any], None]], Callable[[Path], None]]:
+    """Run the decorated test against a new node. Its argument is `fetch`, bound to the node's HTTP port."""
+
+    def decorate(test: Callable[[Any], None]) -> Callable[[Path], None]:
+        async def run(path: Path) -> None:
+            (http_port,) = free_ports(1)
+            async with running_node(path, http_port=http_port, **settings):
+                await asyncio.to_thread(test, partial(fetch, http_port))
+
+        return lambda tmp_path: asyncio.run(run(tmp_path))
+
+    return decorate
+
+
+@with_node(requirepass="sesame")
+def test_all_but_health_and_the_page_requires_authentication(call: Any) -> None:
+    wrong = (
+        basic("default:wrong"),
+        basic("nobody:sesame"),
+        basic(ADMIN).replace("Basic", "Bearer"),
+        "Basic \xe9",
+    )
+    for path in ("/metrics", "/v1/status", "/v1/console", "/v1/keys", "/v1/members", "/v1/leader"):
+        for headers in ({}, *({"Authorization": each} for each in wrong)):
+            refused = call("GET", path, None, headers)
+            assert refused.status == 401, (path, headers)
+            assert not refused.headers["WWW-Authenticate"].startswith("Basic"), (
+                "browsers would keep the login"
+            )
+        assert call("GET", path, None, {"Host": "any.example"}, login=ADMIN).status == 200
+    assert call("GET", "/livez").status == 200
+    assert "frame-ancestors 'none'" in call("GET", "/").headers["Content-Security-Policy"]
+
+
+@with_node(requirepass="sesame")
+def test_user_has_the_permissions_of_the_same_commands(call: Any) -> None:
+    rules = ["ACL", "SETUSER", "ann", "on", ">a:b", "~ann:*", "+get", "+set", "+raft|info"]
+    assert call("POST", "/v1/commands", rules, login=ADMIN).json == {"result": "OK"}
+    as_ann = partial(call, login="ann:a:b")
+    assert as_ann("PUT", "/v1/keys/ann:1?ttl=1000", b"x").status == 204
+    found = as_ann("GET", "/v1/keys/ann:1")
+    assert (found.body, found.headers["X-Ttl-Ms"]) == (b"x", None)
+    for request in (
+        "PUT /v1/keys/bob:1",
+        "DELETE /v1/keys/ann:1",
+        "GET /v1/keys",
+        "GET /metrics",
+        "POST /v1/leader",
+    ):
+        assert as_ann(*request.split()).status == 403, request
+    assert as_ann("GET", "/v1/console").json.keys() & {"user", "slow", "events"} == {"user"}
+    assert as_ann("GET", "/v1/console").json["can_list_keys"] is False
+    call("POST", "/v1/commands", ["ACL", "SETUSER", "ann", "-raft"], login=ADMIN)
+    assert as_ann("GET", "/v1/status").status == 403
+    call("POST", "/v1/commands", ["ACL", "SETUSER", "ann", "off"], login=ADMIN)
+    assert as_ann("GET", "/v1/keys/ann:1").status == 401
+
+
+@with_node(requirepass="sesame")
+def test_metrics_can_be_opened(call: Any) -> None:
+    for word, status in (("yes", 200), ("no", 401)):
+        call("POST", "/v1/commands", ["CONFIG", "SET", "http-metrics-open", word], login=ADMIN)
+        assert call("GET", "/metrics").status == status
+
+
+def test_protected_mode_covers_the_http_port() -> None:
+    with pytest.raises(ConfigError, match=r"http_bind: .* set requirepass"):
+        ServerConfig(http_port=8001, http_bind="0.0.0.0")
+    assert ServerConfig(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
+
+
+@with_node()
+def test_dns_rebinding_and_cross_site_requests_are_rejected(call: Any) -> None:
+    for headers in (
+        {"Host": "evil.example:8001"},
+        {"Host": "evil.example", "Origin": "http://evil.example", "Sec-Fetch-Site": "same-origin"},
+        {"Host": "evil.example", "Authorization": basic("default:any")},
+        {"Host": "127.0.0.1.evil.example"},
+        {"Host": "localhost:8001", "Origin": "http://localhost:3000"},
+        {"Origin": "http://evil.example"},
+        {"Origin": "null"},
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Sec-Fetch-Site": "same-site"},
+    ):
+        assert call("POST", "/v1/commands", ["SET", "planted", 1], headers).status == 403, headers
+        assert call("GET", "/v1/keys/planted", None, headers).status == 403, headers
+        assert call("GET", "/livez", None, headers).status == 200, headers
+    assert call("GET", "/v1/keys/planted").status == 404
+
+
+@with_node()
+def test_own_names_and_those_in_http_hosts_are_accepted(call: Any) -> None:
+    call("POST", "/v1/commands", ["CONFIG", "SET", "http-hosts", "KV.example, proxy.example:8443"])
+    for headers in (
+        {"Host": "localhost:1", "Origin": "http://localhost:1", "Sec-Fetch-Site": "same-origin"},
+        {"Host": "[::1]:8001"},
+        {"Host": "kv.example:8001"},
+        {"Origin": "https://proxy.example:8443"},
+    ):
+        assert call("POST", "/v1/commands", ["PING"], headers).json == {"result": "PONG"}
+
+
+@with_node()
+def test_metrics_are_rejected_to_other_origins_but_not_to_unknown_host_names(call: Any) -> None:
+    assert call("GET", "/metrics", None, {"Origin": "http://evil.example"}).status == 403
+    assert call("GET", "/metrics", None, {"Host": "raftkv.monitoring.svc"}).status == 200
+
+
+@with_node()
+def test_conditions(call: Any) -> None:
+    path = "/v1/keys/guarded"
+    assert call("PUT", path, b"1", {"If-Match": "*"}).status == 412
+    first = call("PUT", path, b"1", {"If-None-Match": "*"}).headers["ETag"]
+    assert call("PUT", path, b"2", {"If-None-Match": "*"}).status == 412
+    second = call("PUT", path, b"2", {"If-Match": first}).headers["ETag"]
+    assert call("PUT", path, b"3", {"If-Match": first}).status == 412
+    assert call("DELETE", path, None, {"If-Match": first}).status == 412
+    assert call("GET", path).headers["ETag"] == second
+    assert call("DELETE", path, None, {"If-Match": second}).status == 204
+
+
+@with_node()
+def test_each_user_has_its_own_idempotency_keys(call: Any) -> None:
+    run = partial(call, "POST", "/v1/commands")
+
+    def add_one(login: str) -> Any:
+        return run(["INCR", "shared"], {"Idempotency-Key": "same"}, login=login).json
+
+    run(["ACL", "SETUSER", "ada", "on", ">secret", "~shared", "+incr"])
+    rules = "+once ~idempotency:ada:*"
+    assert add_one("ada:secret") == {"error": f"NOPERM Idempotency-Key requires the ACL rules {rules}"}
+    run(["ACL", "SETUSER", "ada", *rules.split()])
+    assert [add_one(login)["result"] for login in ("ada:secret", "", "ada:secret", "")] == [1, 2, 1, 2]
+
+
+@with_node()
+def test_a_repeated_write_to_a_key_has_no_effect_for_a_day(call: Any) -> None:
+    path = "/v1/keys/k"
+    for _ in range(2):
+        assert call("PUT", path, b"old", {"Idempotency-Key": "a"}).status == 204
+        assert call("DELETE", path, None, {"Idempotency-Key": "b"}).status == 204
+        call("PUT", path, b"new", {"Idempotency-Key": "c"})
+    assert call("PUT", path, b"other", {"Idempotency-Key": "a"}).status == 422
+    assert call("GET", path).body == b"new"
+    assert round(call("POST", "/v1/commands", ["TTL", "idempotency:default:a"]).json["result"] / 3600) == 24
+
+
+@with_node()
+def test_error_of_a_script_that_has_written_has_its_own_status(call: Any) -> None:
+    script = "redis.call('set', 'written', ARGV[1]) return redis.error_reply(ARGV[1])"
+    for error in ("TRYAGAIN x", NO_LEADER.text, "MISCONF x", "NOPERM x", "WRONGTYPE x", "ERR x"):
+        failed = call("POST", "/v1/commands", ["EVAL", script, 0, error])
+        assert (failed.status, failed.json) == (422, {"error": error})
+        assert call("GET", "/v1/keys/written").body == error.encode()
