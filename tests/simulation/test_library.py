@@ -170,7 +170,6 @@ async def test_lost_reply_causes_a_retry_only_within_the_retention(
     assert (call.exception() is None) == is_retried
 
 
-@pytest.mark.slow
 async def test_delayed_attempt_does_not_outlast_the_key_of_its_retry(simulation: Simulation) -> None:
     cluster = await simulation.start(Accounts)
     client, follower = await connect_to_follower(cluster)
@@ -284,7 +283,6 @@ async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(sim
         cluster.partition(leader)
 
 
-@pytest.mark.slow
 async def test_entries_expire_on_time_and_their_rows_are_deleted(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, ends = cluster.client(), itertools.count(), {}
@@ -409,7 +407,6 @@ def test_nondeterministic_state_machine_is_reported() -> None:
         Simulation(0).run(test)
 
 
-@pytest.mark.slow
 async def test_each_replica_rejects_proposals_when_disks_are_full(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

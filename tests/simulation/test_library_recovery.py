@@ -41,7 +41,6 @@ async def test_the_next_replica_can_be_wiped_once_the_previous_one_is_ready(simu
     assert await cluster.client().read(Bank.balance, "ann") == 5
 
 
-@pytest.mark.slow
 async def test_a_partitioned_replica_writes_no_stale_backup(simulation: Simulation, tmp_path: Path) -> None:
     cluster = await simulation.start(Bank)
     leader = await cluster.leader()

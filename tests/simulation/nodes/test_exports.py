@@ -9,7 +9,6 @@ import pytest
 from tests.simulation.nodes.world import World, scenario
 
 
-@pytest.mark.slow
 @scenario
 async def test_an_export_does_not_count_as_a_backup(world: World) -> None:
     """It would silence the alert for missing backups."""

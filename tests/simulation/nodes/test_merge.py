@@ -133,7 +133,6 @@ async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, numbe
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == (ELEMENTS, 1)
 
 
-@pytest.mark.slow
 @scenario
 async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -144,7 +143,6 @@ async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> No
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == ([b"new"], 1)
 
 
-@pytest.mark.slow
 @scenario
 async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) -> None:
     (node,) = await world.bootstrap("a")
@@ -154,7 +152,6 @@ async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) ->
     assert (await popping, await node.call("PEXPIRETIME", "list")) == ([b"list", ELEMENTS[-1]], LATE_MS)
 
 
-@pytest.mark.slow
 @scenario
 async def test_expired_fields_are_left_out_and_replace_nothing(world: World) -> None:
     (node,) = await world.bootstrap("a")

@@ -56,7 +56,6 @@ async def test_a_single_node_refuses_all_peers(world: World) -> None:
     assert str(await node.call("RAFT", "ADD", "b", 7001, password="sesame")) == f"ERR {NEEDS_SECRET}"
 
 
-@pytest.mark.slow
 @scenario
 async def test_the_first_password_closes_earlier_connections(world: World) -> None:
     (node,) = await world.bootstrap("a", **NO_SECRET)

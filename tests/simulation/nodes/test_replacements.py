@@ -48,7 +48,6 @@ async def test_all_nodes_report_each_automatic_replacement(world: World) -> None
     assert replaced_ids(leader) == [6]
 
 
-@pytest.mark.slow
 @scenario
 async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(world: World) -> None:
     world.password = "leaked"

@@ -84,7 +84,6 @@ def test_a_restore_needs_the_required_volume(restore_point: RestorePoint, tmp_pa
 
 
 @pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", "_RANGES_MAX"])
-@pytest.mark.sampled
 def test_each_entry_is_restored_exactly(
     group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
@@ -243,7 +242,6 @@ def test_interrupted_restore_cannot_be_served_and_starts_over(
 
 @pytest.mark.parametrize("is_missing", [False, True])
 @pytest.mark.parametrize("objects", ["files/*", "timelines/*/snapshots/*", "timelines/*/log/*"])
-@pytest.mark.sampled
 def test_a_corrupt_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
     small_archive(tmp_path / "archive")
     archive = Archive(str(tmp_path / "archive"))

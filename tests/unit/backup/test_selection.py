@@ -72,7 +72,6 @@ def test_a_cluster_without_its_info_is_skipped_only_if_another_is_named(archive:
     assert chosen(archive, cluster="b") == ("b", 20)
 
 
-@pytest.mark.slow
 def test_each_replaced_shard_needs_a_choice(archive: Archive) -> None:
     add(archive, "a", 10, 30, shard=1, first="a")
     add(archive, "b", 10, 20, shard=2, first="a")
@@ -96,7 +95,6 @@ def test_the_other_nodes_are_told_a_time_if_entries_repeat(archive: Archive) -> 
     assert at_of(choose_restore_point(archive, RestoreTarget())) == "1970-01-01T00:00:00.040Z"
 
 
-@pytest.mark.slow
 def test_the_latest_restore_point_of_shards_is_one_that_all_current_ones_have_reached(
     archive: Archive,
 ) -> None:
@@ -110,7 +108,6 @@ def test_the_latest_restore_point_of_shards_is_one_that_all_current_ones_have_re
     assert chosen(archive, 17, shard=3) == ("c", 15)
 
 
-@pytest.mark.slow
 def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> None:
     add(archive, "a", 10, 9000, 30, 50, shard=1, first="a")
     add(archive, "b", 15, 40, shard=2, first="a")
@@ -131,7 +128,6 @@ def test_a_shard_whose_directory_is_missing_is_not_new(archive: Archive) -> None
         chosen(archive, shard=2)
 
 
-@pytest.mark.slow
 def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     add(archive, "a", 10, 30, shard=1, first="a")
     add(archive, "b", 10, 30, shard=2, first="a")

@@ -109,7 +109,6 @@ def stocked(old: Any, new: Any) -> MemoryRows:
     return rows
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("style", STYLES)
 @pytest.mark.parametrize(
     ("change", "expected"),

@@ -384,8 +384,7 @@ def count_script_runs(cluster: Cluster) -> list[object]:
     return runs
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("node_id", [pytest.param(1, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("ending", ["stays", "leaves", "its node restarts"])
 def test_queued_calls_of_an_endless_script_are_rejected(node_id: int, ending: str) -> None:
     """They held all other writes until the last one had used up its time."""

@@ -138,7 +138,6 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
         assert (writes.is_empty, writes.queue.memory_bytes, writes.queue.forwarded_bytes) == (True, 0, 0)
 
 
-@pytest.mark.sampled
 @at_any_node
 @pytest.mark.parametrize("how", ["killed", "aborted", "ended"])
 def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: str) -> None:
@@ -225,8 +224,7 @@ def count_parked_sources(cluster: Cluster) -> int:
     return sum(bool(each.parked) for each in cluster[1].group.proposer._inbox._senders.values())
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("script_ms", [80, 2000])
+@pytest.mark.parametrize("script_ms", [80, pytest.param(2000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("how", ["dead", "restarted", "restarted and writing"])
 def test_writes_stop_when_their_follower_fails(how: str, script_ms: int) -> None:
     cluster = with_slow_scripts(script_ms)

@@ -51,8 +51,15 @@ def test_equal_replicas_are_verified_with_one_entry_per_range(cluster: Cluster) 
     assert cluster[1].core.last_index == index + 4
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("position", [0, 3, 4, 10])
+@pytest.mark.parametrize(
+    "position",
+    [
+        pytest.param(0, marks=pytest.mark.slow),
+        pytest.param(3, marks=pytest.mark.slow),
+        4,
+        pytest.param(10, marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("fault", ["changed", "missing", "before", "after"])
 def test_any_wrong_row_is_found(cluster: Cluster, fault: str, position: int) -> None:
     """The rows are at both ends, and on both sides of a boundary. The leader is checked like any node."""

@@ -35,7 +35,6 @@ def term_of(cluster: Cluster) -> int:
     return max(node.core.current_term for node in cluster.nodes.values())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_of_the_leader_alone_moves_leadership_once(fault: Fault) -> None:
     cluster = three_nodes()

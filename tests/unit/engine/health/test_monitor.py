@@ -493,7 +493,6 @@ def with_low_space(*node_ids: int) -> Cluster:
 LONG_WRITE = f"SET long {'x' * 2 * MB}"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("node_ids", [(1,), (2, 3), (1, 2, 3)])
 def test_a_write_that_the_leader_or_a_majority_has_no_space_for_is_rejected(
     node_ids: tuple[int, ...],

@@ -196,7 +196,6 @@ def test_two_of_three_do_not_bootstrap_and_name_the_missing_node(with_cluster: W
     with_cluster(body)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("is_saved", [False, True])
 @pytest.mark.parametrize("save", [1, 2, 3])
 def test_a_node_that_loses_power_at_any_save_ends_bootstrapped(

@@ -285,7 +285,6 @@ def test_a_change_that_was_overwritten_is_known_to_be_undone() -> None:
 # -- redirects ------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "request_",
     [

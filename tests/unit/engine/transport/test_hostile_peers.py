@@ -103,7 +103,6 @@ def with_raw_peers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
     with_net(run_body)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("said", "reason"),
     [

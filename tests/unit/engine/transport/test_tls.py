@@ -157,7 +157,6 @@ def test_stripped_tls_is_rejected_and_logged(
     assert any("connection from" in text and "strips TLS" in text for text in caplog.messages)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["allow", "yes"])
 def test_a_certificate_of_another_ca_is_rejected_despite_the_secret(
     with_net: WithNet, ca: Authority, tmp_path: Path, mode: str

@@ -98,7 +98,6 @@ def test_messages_of_one_iteration_and_channel_arrive_in_one_call(with_any_net: 
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: WithNet) -> None:
     """A large entry must not delay heartbeats for longer than the election timeout."""
     large = append(1, bytes(range(256)) * (24 << 12))  # 24 MB
@@ -303,7 +302,6 @@ def test_addresses_may_be_host_names(with_net: WithNet) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 def test_messages_flushed_before_the_close_arrive(with_any_net: WithNet) -> None:
     """A stopping node tells its successor to campaign before it exits."""
 

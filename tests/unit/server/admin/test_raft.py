@@ -77,7 +77,6 @@ def test_an_invalid_request_starts_no_change(line: str, error: Error) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "limit_ms", "prefixes"),
     [("REMOVE 3", 5000, ["UNKNOWN"]), ("TRANSFER", 1000, ["TRYAGAIN"]), ("SNAPSHOT", 6000, [])],

@@ -14,7 +14,6 @@ from raftkv.server.core.keyspace.pages import pack, unpack
 from tests.unit.server.core.executor.large_collections import filled
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault",
     [

@@ -100,7 +100,6 @@ BURSTS: dict[str, tuple[list[Request], list[Any]]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", BURSTS)
 @pytest.mark.parametrize("node_id", [1, pytest.param(2, marks=pytest.mark.slow)], ids=["leader", "follower"])
 def test_a_burst_beyond_the_budget_is_served_within_it(name: str, node_id: int) -> None:

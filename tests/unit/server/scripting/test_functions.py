@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raftkv.server.scripting.stored_functions import library_fault
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
@@ -55,7 +53,6 @@ def test_a_transaction_sees_its_own_libraries() -> None:
     assert (replies[1], replies[3], str(replies[4]), replies[6]) == (1, b"new", "ERR Function not found", [])
 
 
-@pytest.mark.slow
 def test_hostile_libraries_change_nothing() -> None:
     node = single_node(script_ms_max=20)
     _, before = node.ask(COUNTER, "FUNCTION DUMP")

@@ -70,7 +70,6 @@ def test_a_script_sees_entries_that_are_not_committed_yet() -> None:
     assert client.ask() == [b"OK", [6]]
 
 
-@pytest.mark.slow
 def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
     node = single_node(script_ms_max=20, command_bytes_max=1 << 20)
     endings = (

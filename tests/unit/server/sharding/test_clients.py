@@ -80,7 +80,6 @@ def test_a_transaction_that_was_queued_before_the_release_does_nothing() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["", " BCAST"])
 def test_caches_lose_only_the_moved_keys_and_work_again_when_the_slot_is_back(mode: str) -> None:
     shards = Shards()

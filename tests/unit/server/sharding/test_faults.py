@@ -106,7 +106,6 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize("is_released", [False, True], ids=["copy", "release"])
 @pytest.mark.parametrize("number", [1, 2], ids=["source", "target"])
 @pytest.mark.parametrize("fault", [elect_after_a_snapshot, restart_all])

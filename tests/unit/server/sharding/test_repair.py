@@ -344,7 +344,6 @@ def test_an_empty_shard_1_that_other_shards_expect_rejects_init() -> None:
     assert shards.ask(1, "RAFT SHARD INIT") == [b"OK"]
 
 
-@pytest.mark.slow
 def test_a_backup_from_before_init_keeps_its_slots_but_not_its_users() -> None:
     shards = Shards(nodes_count=1, is_initialized=False)
     shards.ask(1, FILL, "SET other kept", "ACL SETUSER early on")

@@ -197,7 +197,6 @@ def test_a_change_whose_response_is_lost_has_an_unknown_outcome() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize("delay_ms", [0, 10, 20])
 @pytest.mark.parametrize("victim", [1, 2])
 def test_changes_survive_the_loss_of_a_leader(victim: int, delay_ms: int) -> None:
@@ -229,7 +228,6 @@ def test_a_new_shard_gets_what_shard_1_had_before_init_and_then_keeps_its_own_fu
     shards.assert_clean()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("first", "second"), [("secret", ""), ("secret", "other"), ("", "secret")])
 def test_a_new_shard_with_another_requirepass_is_not_listed(
     first: str, second: str, caplog: pytest.LogCaptureFixture

@@ -150,7 +150,6 @@ def upgrade(shards: Shards) -> None:
     shards[2][1].executor.cluster_version += 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
@@ -240,7 +239,6 @@ def test_standalone_and_sentinel_ports_of_another_shard_name_shard_1(
     assert "standalone" not in shards.ask(2, "DEL a b")[0]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("setting", [0, 1, 3])
 def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     setting: int, caplog: pytest.LogCaptureFixture

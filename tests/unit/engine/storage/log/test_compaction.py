@@ -107,7 +107,6 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     store.close()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("corruption", "index"),
     [

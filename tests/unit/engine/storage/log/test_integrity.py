@@ -338,7 +338,6 @@ def test_gap_is_corruption_only_among_synced_writes(copy: Path, resumes_in: str,
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", KINDS)
 def test_corruption_of_any_file_is_rejected_or_loses_nothing(tmp_path: Path, kind: str) -> None:
     """The log does not depend on RocksDB's lock, id, stored options and diagnostic log."""

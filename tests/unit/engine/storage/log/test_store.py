@@ -135,7 +135,6 @@ NAMES = (
 )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_corrupt_row_is_rejected_by_its_index(tmp_path: Path, name: str) -> None:
     """A node with a corrupt log refuses to vote and says why."""

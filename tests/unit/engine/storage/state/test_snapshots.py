@@ -92,7 +92,6 @@ def test_reading_the_applied_index_changes_nothing(tmp_path: Path) -> None:
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "offset", "length"),
     [

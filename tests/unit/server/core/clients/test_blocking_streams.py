@@ -60,7 +60,6 @@ def test_deleting_a_group_fails_its_consumer_but_a_reader_keeps_waiting(write: s
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("case", ["woken", "backlog", "behind the burst", "polling"])
 def test_many_groups_get_a_burst_of_entries(node_id: int, case: str) -> None:

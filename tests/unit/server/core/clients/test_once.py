@@ -56,7 +56,6 @@ def test_write_runs_again_after_its_record_has_expired() -> None:
     assert talk(node, "ONCE a 1 INCR n") == [2]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "command",
     [

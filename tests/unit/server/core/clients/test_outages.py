@@ -100,7 +100,6 @@ def test_a_pop_delayed_by_a_busy_node_gets_more_time() -> None:
     assert client.replies() == [[b"q", b"job"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("was_busy", [False, True])
 def test_a_script_that_may_have_stopped_its_leader_does_not_reach_the_next(was_busy: bool) -> None:
     cluster = three_nodes()

@@ -86,7 +86,6 @@ def test_a_transaction_that_writes_too_much_is_undone_on_all_nodes() -> None:
     assert [node.ask("READONLY", "GET a")[1] for node in cluster.nodes.values()] == [b"0"] * 3
 
 
-@pytest.mark.slow
 def test_no_read_sees_a_part_of_a_long_transaction() -> None:
     node = single_node()
     writer, reader = node.connect(), node.connect()
@@ -134,7 +133,6 @@ def test_a_followers_transaction_is_executed_once_whenever_the_leader_dies(
 MANY_KEYS = "MSET" + "".join(f" key{number} 1" for number in range(300))
 
 
-@pytest.mark.sampled
 @at_leader_and_follower
 @pytest.mark.parametrize(
     ("before", "between", "is_broken"),

@@ -20,7 +20,6 @@ NEIGHBOUR = next(
 )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize(
     ("between", "reply"),

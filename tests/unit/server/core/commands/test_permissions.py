@@ -40,7 +40,6 @@ def test_overlapping_patterns_do_not_take_exponential_time() -> None:
     assert not Patterns([b"a?*", b"?a*", b"*a"], 1 << 20).match_all([b"aa"] * 200 + [b"b"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "rules",
     [

@@ -182,7 +182,6 @@ def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "line", ["HGETALL h", "LRANGE l 0 -1", "LPOS l x", "SINTER s s", "ZRANGE z 0 -1", "SSCAN s 0 COUNT 99999"]
 )

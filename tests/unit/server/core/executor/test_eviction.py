@@ -146,9 +146,8 @@ def test_a_retry_of_once_gets_its_reply_while_writes_are_rejected() -> None:
 # -- policies ---------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("policy", ["volatile-lru", "volatile-random", "volatile-ttl"])
-@pytest.mark.parametrize("lasting_count", [10, 1500])
+@pytest.mark.parametrize("lasting_count", [10, pytest.param(1500, marks=pytest.mark.slow)])
 def test_volatile_policies_evict_only_keys_with_an_expiry(policy: str, lasting_count: int) -> None:
     replica = Replica(maxmemory=(limit := (lasting_count + 50) * KEY_BYTES), maxmemory_policy=policy)
     lasting = sets(range(lasting_count), prefix=b"l")
@@ -185,7 +184,6 @@ def test_lru_compares_the_keys_of_all_databases() -> None:
     assert [replica.read(b"DBSIZE", db=db) for db in (0, 3, 4, 5)] == [50, 0, 0, 50]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-ttl"])
 def test_records_of_once_are_never_evicted(policy: str) -> None:
     """There are more of them than one command scans."""

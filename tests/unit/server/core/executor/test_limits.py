@@ -46,6 +46,9 @@ def in_script(args: list[bytes]) -> list[bytes]:
 
 Wrapper = Callable[[list[bytes]], list[bytes]]
 everywhere = pytest.mark.parametrize("wrap", [alone, in_transaction, in_script])
+mainly_alone = pytest.mark.parametrize(
+    "wrap", [alone, *(pytest.param(each, marks=pytest.mark.slow) for each in (in_transaction, in_script))]
+)
 
 
 @cache
@@ -70,8 +73,7 @@ def stocked(**settings: Any) -> Replica:
 # -- command_bytes_max --------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
-@everywhere
+@mainly_alone
 @pytest.mark.parametrize(
     "args",
     [
@@ -105,7 +107,6 @@ def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper
     assert replica.write(*INCR) == 1
 
 
-@pytest.mark.sampled
 @everywhere
 def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collector(wrap: Wrapper) -> None:
     """A node rarely collects garbage, so a client that repeated such a command exhausted its memory."""
@@ -222,8 +223,7 @@ def slowed(replica: Replica, step_ms: int) -> Replica:
     return replica
 
 
-@pytest.mark.sampled
-@everywhere
+@mainly_alone
 @pytest.mark.parametrize(
     "args",
     [

@@ -78,7 +78,6 @@ def test_long_noise_is_read_or_rejected(seed: int) -> None:
     assert read(RequestParser, [data]) == read(RequestParser, [data[:cut], data[cut:]])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "header",
     [

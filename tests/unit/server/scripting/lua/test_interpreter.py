@@ -56,7 +56,6 @@ def run(engine: LuaEngine, text: str, limit_ms: int = 20_000) -> Reply:
         LIMITS.script_ms_max = 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("outcome", "text"), ATTACKS)
 def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, text: str) -> None:
     reply = run(engine, text, {"time limit": 20, "limit": 50}.get(outcome, 20_000))
@@ -68,7 +67,6 @@ def test_attack_ends_and_the_next_script_works(engine: LuaEngine, outcome: str, 
     assert run(engine, probe) == [OK, 0, b"aa", b"1.2345", None]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("limit", "text"),
     [

@@ -43,7 +43,6 @@ SCANS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["read", "transaction", "script"])
 @pytest.mark.parametrize("command", SCANS)
 def test_a_scan_returns_each_element_once(command: str, way: str) -> None:
@@ -67,7 +66,6 @@ def stream_of(texts: list[bytes], *, is_pending: bool, limit_bytes: int = LIMIT_
     return replica_after(writes + [b"XREADGROUP GROUP g c STREAMS s >".split()] * is_pending, limit_bytes)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "is_pending"),
     [

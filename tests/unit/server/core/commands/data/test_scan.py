@@ -142,7 +142,6 @@ def test_randomkey_gives_any_key_of_one_slot() -> None:
     assert set(random_keys(replica, 1000)) == {*keys, b"alone"}
 
 
-@pytest.mark.slow
 def test_randomkey_gives_no_expired_key() -> None:
     """redis RANDOMKEY: expired keys that are not deleted yet are skipped, in slices."""
     replica = Replica()
