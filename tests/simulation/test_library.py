@@ -283,6 +283,7 @@ async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(sim
         cluster.partition(leader)
 
 
+@pytest.mark.slow
 async def test_entries_expire_on_time_and_their_rows_are_deleted(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
     client, numbers, ends = cluster.client(), itertools.count(), {}

@@ -214,6 +214,7 @@ async def test_a_restore_delivers_no_archived_message(world: World, monkeypatch:
     assert await subscriber.receive(world.now + 1) == [b"message", b"news", b"new"]
 
 
+@pytest.mark.slow
 @scenario
 async def test_only_the_points_in_a_gap_are_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     backup = Backup(world, monkeypatch)

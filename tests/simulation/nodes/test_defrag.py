@@ -37,6 +37,7 @@ async def test_defragmentation_is_refused_while_a_backup_pins_the_files(world: W
     assert "backup or export is running" in str(await node.call("RAFT", "DEFRAG"))
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_consistency_check_does_not_keep_the_old_files(
     world: World, monkeypatch: pytest.MonkeyPatch

@@ -126,8 +126,8 @@ async def test_low_disk_space_on_all_nodes_causes_no_leader_change(
     assert leader.engine.group.core.current_term == term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 1], ids=["all", "followers"])
-@pytest.mark.sampled
 @scenario
 async def test_a_value_that_would_fill_a_majority_is_rejected(world: World, first: int) -> None:
     leader, *_ = group = await bootstrap(world)

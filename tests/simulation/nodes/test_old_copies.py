@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.engine.storage.errors import RestartNeeded
 from raftkv.server.main import advice_on
 from tests.simulation.nodes.machine import Machine
@@ -46,6 +48,7 @@ async def test_a_node_on_an_old_copy_stays_out_until_it_may_rejoin(world: World)
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_node_with_the_only_copy_of_acknowledged_writes_stops_and_keeps_them(world: World) -> None:
     leader, old, absent = group = await world.bootstrap()

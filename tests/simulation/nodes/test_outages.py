@@ -21,7 +21,7 @@ from tests.support.wire import AsyncWire, Hang, NoAnswer
 
 #: A stopped process, a paused machine, no packets at all, and no packets between nodes.
 FAULTS: Final = ("process", "machine", "network", "partition")
-QUICK_CASES: Final = {("machine", "leader", 1.2), ("network", "follower", 3), ("machine", "follower", 8)}
+QUICK_CASES: Final = {("machine", "leader", 1.2), ("network", "follower", 3)}
 
 
 async def inject(world: World, fault: str, victims: Sequence[Machine], seconds: float) -> None:

@@ -37,6 +37,7 @@ async def test_a_dead_member_is_replaced(world: World, position: int) -> None:
     assert lost.id == 4
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_cluster_recovers_if_all_links_go_silent(world: World) -> None:
     group = await world.bootstrap()

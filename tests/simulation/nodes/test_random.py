@@ -11,6 +11,7 @@ from tests.support.cli import python
 from tests.support.effort import by_effort, seeds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(5, first=1))
 def test_the_cluster_stays_consistent_and_recovers_automatically(seed: int) -> None:
     run_seed(seed, by_effort(quick=2, ci=4, release=EPISODES_COUNT))

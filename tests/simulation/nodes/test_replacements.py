@@ -98,6 +98,7 @@ async def test_status_shows_the_progress_of_a_node_without_the_current_password(
         await world.status(victim)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
 @scenario
 async def test_a_clone_next_to_its_original_changes_nothing(world: World, position: int) -> None:

@@ -189,6 +189,7 @@ async def test_a_whole_cluster_repair_includes_every_shard_in_the_node_option(wo
     assert await get_all(world, first, KEYS) == expected
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(world: World) -> None:
     first, second = await two_shards(world)

@@ -117,6 +117,7 @@ async def test_the_cluster_version_increases_with_the_last_upgraded_node(
     await world.check_equal(group)
 
 
+@pytest.mark.slow
 @scenario
 async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_joining_nodes(
     world: World, releases: Releases

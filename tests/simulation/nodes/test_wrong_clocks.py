@@ -23,6 +23,7 @@ async def check_right_time(node: Machine) -> None:
     assert abs(seconds - int(time.time())) <= 1
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_wrong_clock_of_the_leader_is_reported_and_has_no_effect(world: World) -> None:
     leader, *_ = await world.bootstrap()

@@ -37,7 +37,8 @@ def healthy(spec: RunSpec) -> Tally:
 
 @pytest.mark.parametrize(
     ("seed", "node_count"),
-    [(seed, 3) for seed in seeds(20, first=11)] + [(seed, 5) for seed in seeds(30, first=1)],
+    [(seed, 3) for seed in seeds(20, first=11)]
+    + [pytest.param(seed, 5, marks=pytest.mark.slow) for seed in seeds(30, first=1)],
 )
 def test_every_property_holds_in_a_rough_run(seed: int, node_count: int) -> None:
     """Raft Figure 3, linearizable reads, durability, then liveness after the faults.

@@ -83,7 +83,7 @@ def test_a_restore_needs_the_required_volume(restore_point: RestorePoint, tmp_pa
     assert not any(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", "_RANGES_MAX"])
+@pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", pytest.param("_RANGES_MAX", marks=pytest.mark.slow)])
 def test_each_entry_is_restored_exactly(
     group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:

@@ -455,6 +455,7 @@ def test_a_script_that_has_timed_out_runs_again_immediately_if_nothing_is_queued
     assert cluster[1].ask(ENDLESS[:-1]) == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_the_writes_of_a_disconnected_client_are_done_behind_slow_scripts(node_id: int) -> None:
     cluster = three_nodes(request_timeout_ms=1000)

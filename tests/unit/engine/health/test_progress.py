@@ -403,6 +403,7 @@ def test_a_pause_of_all_nodes_makes_no_voter_look_stuck() -> None:
 # -- a disk that fills up suddenly ---------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [2, 3])
 def test_writes_at_followers_wait_while_a_full_leader_transfers_leadership(node_id: int) -> None:
     cluster = SlowCluster()

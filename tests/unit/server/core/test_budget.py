@@ -176,6 +176,7 @@ def test_ordinary_requests_and_replies_do_not_wait_for_slow_subscribers(subscrib
     assert not any(subscriber.is_closed for subscriber in subscribers)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size_bytes", [50 * KB, 100 * KB], ids=["small", "borrowed"])
 def test_lesser_replies_do_not_count_as_progress_of_a_large_one(size_bytes: int) -> None:
     """They keep waiting and resuming, but the stalled subscribers must still give up their memory."""

@@ -27,6 +27,7 @@ def without_slot_of_t(**options: Any) -> Shards:
     return shards
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_other_databases_ignore_slots(node_id: int) -> None:
     shards = without_slot_of_t(nodes_count=3)

@@ -108,6 +108,7 @@ def test_a_disconnected_client_can_be_killed_or_lose_its_permissions(node_id: in
     assert 0 < int(cluster[1].ask("GET n")[0]) < 10
 
 
+@pytest.mark.sampled
 @at_any_node
 def test_an_abandoned_pipeline_stops_after_a_few_seconds(node_id: int) -> None:
     cluster = with_slow_scripts(100)

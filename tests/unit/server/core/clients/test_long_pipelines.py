@@ -23,6 +23,7 @@ def step_until_answered(client: Client, count: int) -> None:
     step_until(client.cluster, lambda: client.is_closed or client.socket.received.count(b":") >= count)
 
 
+@pytest.mark.sampled
 @at_any_node
 def test_a_pipeline_survives_several_transfers(node_id: int) -> None:
     cluster = slow_everywhere()

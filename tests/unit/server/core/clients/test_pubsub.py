@@ -73,6 +73,7 @@ def test_publishing_is_allowed_at_maxmemory_and_does_not_lift_it_for_a_script() 
 # -- gaps ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_id", [1, 3])
 def test_a_subscriber_gets_the_messages_that_were_published_during_a_partition(node_id: int) -> None:
     cluster = three_nodes()

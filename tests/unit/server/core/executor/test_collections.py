@@ -196,6 +196,7 @@ def test_a_long_read_sees_a_snapshot_of_the_collection(large: Callable[[], Repli
     assert sliced.run() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

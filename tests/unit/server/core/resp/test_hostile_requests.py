@@ -88,7 +88,9 @@ def test_long_noise_is_read_or_rejected(seed: int) -> None:
         b"*1048576\r\n" + b"$0\r\n\r\n" * 1000,
     ],
 )
-@pytest.mark.parametrize("before", [b"", request_bytes((b"PING",)) * 50])
+@pytest.mark.parametrize(
+    "before", [b"", pytest.param(request_bytes((b"PING",)) * 50, marks=pytest.mark.slow)]
+)
 def test_a_declared_length_takes_no_memory(header: bytes, before: bytes) -> None:
     """A hundred connections that each announce 512 MB must cost almost nothing."""
     parsers = [RequestParser(limits=LIMITS) for _ in range(100)]

@@ -20,7 +20,7 @@ POOL = [*names(1500), b"", b"a", b"\xc4", b"\xc4\x01a", b"\xc4\x01a\xc3", bytes(
 SIZES = (1, 12, 100, 140, 600, 1400)
 
 
-@pytest.fixture(params=range(4))
+@pytest.fixture(params=[0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3))])
 def random(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Random:
     """A seeded generator. With odd seeds, trees are high, and each operation has many parts."""
     if request.param % 2:
@@ -46,7 +46,6 @@ def by_score(scores: dict[bytes, float]) -> list[Any]:
     return [item for name in sorted(sorted(scores), key=scores.__getitem__) for item in (name, scores[name])]
 
 
-@pytest.mark.sampled
 def test_many_names_are_found_as_in_a_dict(random: Random) -> None:
     replica = Replica()
     scores = add_scores(replica, b"z", random, 900)
@@ -84,7 +83,6 @@ def test_a_stored_score_is_never_minus_zero() -> None:
     assert repr(replica.read(b"ZSCORE", b"new", b"name 0")) == "0.0"
 
 
-@pytest.mark.sampled
 def test_ranges_of_ranks_are_removed_as_from_a_list(random: Random) -> None:
     replica = Replica()
     scored = by_score(add_scores(replica, b"z", random, 1200))

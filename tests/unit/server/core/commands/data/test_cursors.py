@@ -43,7 +43,14 @@ SCANS = {
 }
 
 
-@pytest.mark.parametrize("way", ["read", "transaction", "script"])
+@pytest.mark.parametrize(
+    "way",
+    [
+        "read",
+        pytest.param("transaction", marks=pytest.mark.slow),
+        pytest.param("script", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("command", SCANS)
 def test_a_scan_returns_each_element_once(command: str, way: str) -> None:
     writes, expected = SCANS[command]
