@@ -26,7 +26,7 @@ from tests.unit.engine.transport.loopback import HOST, LOOPS, Net, append, event
 from tests.unit.replica.bank import on_a_loop
 
 
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.release)])
 def test_grpc_passes_the_conformance_tests(loop: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pytest", "tests/unit/engine/transport", "-k", loop]
     command += ["--network=raftkv.engine.transport.grpc_network:GrpcNetwork", f"--basetemp={tmp_path}"]

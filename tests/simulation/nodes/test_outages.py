@@ -22,6 +22,8 @@ from tests.support.wire import AsyncWire, Hang, NoAnswer
 #: A stopped process, a paused machine, no packets at all, and no packets between nodes.
 FAULTS: Final = ("process", "machine", "network", "partition")
 QUICK_CASES: Final = {("machine", "leader", 1.2), ("network", "follower", 3)}
+#: CI runs these faults only with the medium length.
+RELEASE_CASES: Final = set(itertools.product(("process", "network"), ("leader", "follower"), (1.2, 8)))
 
 
 async def inject(world: World, fault: str, victims: Sequence[Machine], seconds: float) -> None:
@@ -162,7 +164,9 @@ async def check_outage(
 @pytest.mark.parametrize(
     ("fault", "role", "seconds"),
     [
-        pytest.param(*case, marks=() if case in QUICK_CASES else pytest.mark.slow)
+        pytest.param(*case, marks=pytest.mark.release)
+        if case in RELEASE_CASES
+        else pytest.param(*case, marks=() if case in QUICK_CASES else pytest.mark.slow)
         for case in itertools.product((*FAULTS, "clock"), ("leader", "follower"), (1.2, 3, 8))
     ],
 )
@@ -174,7 +178,7 @@ async def test_an_outage_reverts_no_write(world: World, fault: str, role: str, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [3, 8])
-@pytest.mark.parametrize("fault", ["network", "partition"])
+@pytest.mark.parametrize("fault", [pytest.param("network", marks=pytest.mark.release), "partition"])
 @scenario
 async def test_a_leader_in_a_minority_of_two(world: World, fault: str, seconds: float) -> None:
     group = await world.bootstrap("abcde")
@@ -226,7 +230,7 @@ async def test_an_outage_of_all_nodes(world: World, fault: str, seconds: float) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["abc", "abcde"])
+@pytest.mark.parametrize("names", ["abc", pytest.param("abcde", marks=pytest.mark.release)])
 @pytest.mark.parametrize("event", ["crash", "transfer", "rolling restart", "long command", "clock step"])
 @scenario
 async def test_ordinary_events_are_no_outage(world: World, names: str, event: str) -> None:

@@ -12,7 +12,9 @@ from tests.support.effort import by_effort, seeds
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(5, first=1))
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.release if seed > 3 else ()) for seed in seeds(5, first=1)]
+)
 def test_the_cluster_stays_consistent_and_recovers_automatically(seed: int) -> None:
     run_seed(seed, by_effort(quick=2, ci=4, release=EPISODES_COUNT))
 
