@@ -86,8 +86,10 @@ def test_the_arguments_of_a_command_count_toward_the_memory_budget(tmp_path: Pat
         ):
             async with session.post(url, json=["EXISTS", "key " * 2000]) as response:
                 assert response.status == 200
+            group = node.server.engine.group
+            group.proposer.pause(group.deadline_clock.deadline_ns())  # until the next check of the budget
             with pytest.raises(ClientConnectionError):
-                await session.post(url, json=["EXISTS", *[10] * 2000])
+                await session.post(url, json=["DEL", *[10] * 2000])
             assert node.server.clients.context.cut_offs == {"total": 1}
 
     asyncio.run(run())
