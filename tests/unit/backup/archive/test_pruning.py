@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.backup.archive.errors import ArchiveBusy
 from raftkv.backup.archive.locks import LOCK_MS, Lock
-from raftkv.backup.archive.pruning import Pruned
+from raftkv.backup.archive.pruning import Pruned, prune
 from tests.unit.backup.archive.sample import CLUSTER_ID, Sample, state
 
 
@@ -19,6 +19,12 @@ def test_latest_expired_snapshot_and_later_objects_are_retained(tmp_path: Path) 
     assert sample.windows() == [(30, 50)]
     assert sample.restore(35) == state(30, 35)
     assert list(sample.cluster.faults()) == []
+
+
+def test_retention_counts_from_the_latest_time_that_all_shards_have(tmp_path: Path) -> None:
+    sample = Sample(tmp_path).fill(10, 20, 30, 40)
+    prune(sample.cluster, 100, now_ms=sample.now_ms, common_ms=350)
+    assert sample.windows() == [(20, 50)]
 
 
 def test_one_off_backups_are_pruned_except_the_last(tmp_path: Path) -> None:

@@ -174,3 +174,12 @@ def test_error_of_a_script_that_has_written_has_its_own_status(call: Any) -> Non
         failed = call("POST", "/v1/commands", ["EVAL", script, 0, error])
         assert (failed.status, failed.json) == (422, {"error": error})
         assert call("GET", "/v1/keys/written").body == error.encode()
+
+
+def test_error_of_a_function_or_a_cached_script_has_the_same_status(call: Any) -> None:
+    body = "return redis.error_reply('TRYAGAIN x')"
+    library = f"#!lua name=failing\nredis.register_function('fail', function() {body} end)"
+    assert call("POST", "/v1/commands", ["FUNCTION", "LOAD", library]).status == 200
+    sha = call("POST", "/v1/commands", ["SCRIPT", "LOAD", body]).json["result"]
+    for command in ["FCALL", "fail", 0], ["EVALSHA", sha, 0]:
+        assert call("POST", "/v1/commands", command).status == 422

@@ -61,7 +61,7 @@ def test_empty_log_begins_at_one(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("count", [2, 300])
+@pytest.mark.parametrize("count", [1, 2, 300])
 def test_conflict_cuts_short_and_long_suffixes(tmp_path: Path, count: int) -> None:
     """Up to 256 rows are deleted one by one, more as a range. In both cases they must not reappear."""
     path = tmp_path / "log"

@@ -71,7 +71,6 @@ def test_no_reply_shows_a_newer_value_while_an_older_one_is_cached(seed: int, mo
                 cached, reads_count = value, reads_count + 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("write", "push"), [("DEL a", A), ("FLUSHALL", ALL)])
 def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, push: Any) -> None:
     node = single_node()
@@ -82,6 +81,10 @@ def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, pu
     node.cluster.iterate()
     node.connect().send(write)
     while node.executor.keyspace.counts().keys:
+        node.cluster.sync()
+        node.cluster.iterate()
+    node.connect().send("SET later 1")
+    while not node.executor.keyspace.counts().keys:
         node.cluster.sync()
         node.cluster.iterate()
     assert client.connection.replies.pending

@@ -71,7 +71,18 @@ def test_approximate_trimming_removes_whole_blocks(value_bytes: int, options: st
     assert run(filled(250, bytes(value_bytes)), f"XTRIM s {options}") == count
 
 
-def test_idle_times_go_by_the_authenticate_writes_and_by_the_clock_in_reads() -> None:
+@pytest.mark.parametrize("command", ["XCLAIM", "XAUTOCLAIM"])
+@pytest.mark.parametrize(("option", "count"), [("", 2), (" JUSTID", 1)])
+def test_a_claim_counts_as_a_delivery_unless_it_returns_only_ids(
+    command: str, option: str, count: int
+) -> None:
+    replica = filled(1)
+    run(replica, "XREADGROUP GROUP g ada STREAMS s >")
+    run(replica, f"{command} s g bob 0 1-0{option}")
+    assert replica.read(*b"XPENDING s g - + 1".split(), clock_ms=NOW_MS) == [(b"1-0", b"bob", 0, count)]
+
+
+def test_idle_times_go_by_the_log_in_writes_and_by_the_clock_in_reads() -> None:
     replica, claim = filled(1), b"XCLAIM s g bob 50 1-0 JUSTID".split()
     run(replica, "XREADGROUP GROUP g ada STREAMS s >")
     assert replica.read(*b"XPENDING s g - + 1".split(), clock_ms=NOW_MS + 70) == [(b"1-0", b"ada", 70, 1)]
