@@ -38,6 +38,7 @@ def test_counters_are_exact_while_slots_move_and_leaders_are_cut_off(
         if step % 100 == 99:
             shards.heal()
         shards.run(20)
+    shards.run_until(lambda: all(client.owes_nothing for _, client in sent))  # a deposed leader holds writes
     shards.assert_clean()
     assert sum(not ended.failure for each in shards.numbers for ended in shards.table(each).ended) > 5
     outcomes = [(key, *texts(client.replies())) for key, client in sent]

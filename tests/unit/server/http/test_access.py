@@ -176,6 +176,7 @@ def test_error_of_a_script_that_has_written_has_its_own_status(call: Any) -> Non
         assert call("GET", "/v1/keys/written").body == error.encode()
 
 
+@with_node()
 def test_error_of_a_function_or_a_cached_script_has_the_same_status(call: Any) -> None:
     body = "return redis.error_reply('TRYAGAIN x')"
     library = f"#!lua name=failing\nredis.register_function('fail', function() {body} end)"
