@@ -89,6 +89,11 @@ MUTANTS = (
         killed_by=f"{_ABANDONED}::test_a_failed_transfer_does_not_excuse_a_later_election",
     ),
     Mutant(
+        "long_command_hides_the_freeze_of_a_leader",
+        edited(Outages._on_deposed, "min(silence.begin_ns, begin_ns)", "silence.begin_ns"),
+        killed_by=f"{_ABANDONED}::test_a_leader_that_was_deposed_during_a_long_command_was_frozen",
+    ),
+    Mutant(
         "thawing_node_forwards_queued_writes",
         edited(Writes.advance, " or self._is_held()", ""),
         killed_by=f"{_ABANDONED}::test_a_frozen_follower_drops_the_requests_of_closed_clients",

@@ -221,8 +221,7 @@ MUTANTS = (
     Mutant(
         "lagging_learner_is_promoted",
         replaced(reconfiguration, "has_caught_up", lambda _, progress: progress.last_contact_ns is not None),
-        killed_by=scenario("members", "test_a_lagging_learner_does_not_block_writes"),
-        failure=violation("liveness"),
+        killed_by="unit/raft/test_reconfiguration.py::test_a_learner_may_lack_some_entries",
     ),
     # A new member is sent entries, or at least probed, without waiting for the next write.
     Mutant(

@@ -13,7 +13,6 @@ from tests.mutants.mutant import Mutant, replaced
 
 _TIME_SLICES = "unit/engine/group/test_time_slices.py"
 _SORTING = "unit/engine/group/test_sorted_batches.py"
-_OUTAGES = "unit/server/core/clients/test_outages.py"
 
 
 def _leave_shared_batches_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,7 +113,6 @@ MUTANTS = (
     Mutant(
         "only_the_oldest_write_is_given_up",
         replaced(ForwardOutbox, "cancel_in_flight", _give_up_the_oldest),
-        killed_by=f"{_OUTAGES}::test_a_write_behind_a_timed_out_write_is_not_executed",
-        failure=r"AssertionError: assert \[None, b'1'\] == ",
+        killed_by="unit/engine/group/test_forwarding.py::test_an_empty_batch_replaces_abandoned_batches",
     ),
 )

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from raftkv.raft.types import AppendEntries, Heartbeat, Message, ReadIndexReply, RequestVote
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import INDEX_READ, WRITE, Outcome
+from tests.simulation.raft.process import Transfer
 from tests.simulation.raft.profile import one_entry_profile
 from tests.simulation.raft.recovery import require_recovery
 from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
@@ -208,7 +209,11 @@ def test_the_sync_of_a_truncated_write_makes_nothing_durable() -> None:
     stage.network.heal()
     stage.separate([second], [first, *voters, follower])
     _elect(stage, first, lambda _: True)
-    stage.run_until(lambda: follower.core is not None and follower.core.commit_index > index, within_ms=500)
+    assert stage.run_until(lambda: voters[0].log.last_index > index, within_ms=200)
+    stage.run_ms(50)
+    stage.network.lets_through = lambda _: True
+    first.receive(Transfer(voters[0].node_id))  # its first AppendEntries tells the follower of the commit
+    assert stage.run_until(lambda: follower.core.commit_index > index, within_ms=500)
     assert follower.log.term_at(index) == 1, "1/n is back"
     assert follower.state.applied.index < index, "the first sync is still running"
     stage.run_ms(2_000)

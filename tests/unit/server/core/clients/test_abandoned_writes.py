@@ -50,6 +50,9 @@ def partition(node: Node, ms: int) -> None:
 
 def freeze(node: Node, ms: int = 2000, *, cpu_ms: int = 0) -> None:
     """Stop a node while the others run. It has not ticked yet when this returns."""
+    if cpu_ms:  # an idle node does no work
+        node.group.ticker.on_input()  # ends the idle period
+        node.group.ticker.on_input()  # keeps the tick from starting another
     node.tick()
     node.is_stopped = True
     node.cluster.run(ms)
@@ -507,9 +510,12 @@ def test_a_client_that_cannot_be_read_for_lack_of_memory_is_disconnected() -> No
     assert [client.is_closed for client in clients] == is_unread == [False, True, True]
 
 
-def test_a_leader_that_was_deposed_during_a_long_command_was_frozen() -> None:
+@pytest.mark.parametrize("ticks_first", [False, True])
+def test_a_leader_that_was_deposed_during_a_long_command_was_frozen(ticks_first: bool) -> None:
     cluster = three_nodes()
     freeze(cluster[1], cpu_ms=500)
+    if ticks_first:
+        cluster[1].tick()
     cluster.run_until(lambda: not cluster[1].group.is_leader)
     send_and_close(cluster[1].connect_standalone())  # it was in the kernel's accept queue
     finish_hold(cluster[1])
