@@ -190,7 +190,7 @@ class CommitStallDetector:
         self.awaits_forwards = False
         #: True if a majority is forwarding writes and probes to this leader, but none arrive.
         self._misses_forwards = False
-        #: The number of consecutive samples in which that was so for any follower.
+        #: The number of consecutive samples in which any follower's forwarded writes were missing.
         self._missing_count = 0
         #: On the leader: the nodes whose writes are slow but advancing, either to the leader or to a quorum.
         self.progressing_ids: tuple[int, ...] = ()

@@ -14,7 +14,8 @@ delayed request could release a newer permit:
 2. Node 2 drains again and gets a new permit.
 3. The delayed request releases that permit. Node 3 gets one, and both nodes stop.
 
-If all running voters are draining, the whole group is shutting down, and all get a permit in a single entry.
+If all running voters are draining and form a quorum, the whole group is shutting down, and all get a permit
+in a single entry.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def require_bare_majority(cluster: Cluster, rng: random.Random) -> None:
 
 
 def _missing_voter(cluster: Cluster, absent: list[int]) -> int:
-    """Return the first of the absent nodes that the others need for a quorum, 0 if there is none.
+    """Return an absent node that is required for quorum, or 0 if the other nodes already have a quorum.
 
     Besides the committed membership, that of each node that may be elected counts (Raft §6).
     """

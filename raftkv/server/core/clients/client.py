@@ -345,7 +345,7 @@ class Client:
         tracker = self.session.tracker
         if tracker and not self.replies.pending:
             self._context.tracked.close(tracker)
-        # Another wait may end before a tracked request is answered. Its reply must lead here again.
+        # If a tracked request is still unanswered, stay blocked, so that its reply calls `resume`.
         has_open_keys = tracker is not None and self._context.tracked.is_open(tracker)
         self.blocked_reason = ORDER if has_open_keys or self._connection.is_output_full else None
         self._run_backlog()
