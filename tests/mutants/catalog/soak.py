@@ -96,7 +96,7 @@ MUTANTS = [
         Mutant(
             "migration_omits_later_changes",
             replaced(chunks, "_changed_keys", _no_changed_keys),
-            killed_by="robustness/test_moving_slots.py::test_counters_are_exact_while_slots_move_and_leaders_are_cut_off",
+            killed_by="unit/server/sharding/test_migration_steps.py::test_all_changes_arrive_before_the_target_serves_the_slot",
         ),
         consistency=(f"{_MOVES}[consistency]", r"violation-1\.svg|the balances add up to"),
         transactions=(f"{_MOVES}[transactions]", "round-|lost append: "),
