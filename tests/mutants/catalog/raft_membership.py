@@ -15,7 +15,7 @@ from raftkv.raft.membership import Membership, leave_joint
 from raftkv.raft.progress import Progress
 from raftkv.raft.state import MembershipAt, RaftState
 from raftkv.raft.types import LEADER, Message
-from tests.mutants.mutant import Mutant, Patch, combined, replaced, returning, wrapped
+from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, returning, wrapped
 from tests.mutants.raft_simulator import CHURN_RUNS, scenario, violation
 from tests.simulation.raft.process import Process
 
@@ -275,6 +275,13 @@ MUTANTS = (
         "only_voters_campaign",
         replaced(election, "may_campaign", lambda state: state.node_id in state.membership.voter_ids),
         killed_by=scenario("members", "test_a_node_campaigns_until_its_removal_is_committed"),
+        failure=violation("liveness"),
+    ),
+    # After an interrupted promotion, a learner may be the only possible leader.
+    Mutant(
+        "learners_never_campaign",
+        edited(reconfiguration.may_campaign, "if state.has_denied_stale_candidate:", "if False:"),
+        killed_by=scenario("members", "test_an_interrupted_promotion_does_not_prevent_an_election"),
         failure=violation("liveness"),
     ),
     # Raft §5.2: a vote must be durable before it counts, even in a single-voter cluster.

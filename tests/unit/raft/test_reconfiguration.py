@@ -44,6 +44,7 @@ from tests.unit.raft.nodes import (
     new_leader,
     pre_vote_reply,
     vote_reply,
+    vote_request,
     with_learner,
 )
 
@@ -366,6 +367,45 @@ def test_a_learner_does_not_campaign() -> None:
     node.tick_after(10 * TIMEOUT_MS)
     assert node.core.role is FOLLOWER
     assert not node.core.has_ready()
+
+
+def _learner_asked_to_vote(*, last: tuple[int, int]) -> Node:
+    node = Node([1, 2], applied=2, membership=Membership((2, 3), learners=(1,), newest_id=3))
+    node.wait(10 * TIMEOUT_MS)
+    node.step(vote_request(3, 2, last, is_pre_vote=True))
+    return node
+
+
+@pytest.mark.parametrize(("last", "role"), [((1, 3), PRE_CANDIDATE), ((2, 2), FOLLOWER)])
+def test_a_learner_campaigns_only_if_it_is_ahead_of_a_candidate(last: tuple[int, int], role: object) -> None:
+    node = _learner_asked_to_vote(last=last)
+    node.tick_after(TIMEOUT_MS)
+    assert node.core.role is role
+
+
+def test_a_learner_forgets_a_stale_candidate_once_there_is_a_leader() -> None:
+    node = _learner_asked_to_vote(last=(1, 3))
+    node.step(AppendEntries(3, 3, 1, 2, 2, 2, 1, []))
+    node.settle()
+    node.tick_after(10 * TIMEOUT_MS)
+    assert node.core.role is FOLLOWER
+
+
+def test_an_elected_learner_leaves_its_promotion_to_the_next_leader() -> None:
+    node = _learner_asked_to_vote(last=(1, 3))
+    node.tick_after(TIMEOUT_MS)
+    node.step(pre_vote_reply(3, 2), pre_vote_reply(3, 3))
+    node.settle()
+    node.step(vote_reply(3, 2))
+    assert node.core.role is not LEADER, "its own vote does not count"
+    node.step(vote_reply(3, 3))
+    node.settle()
+    acknowledge(node, 2, 3)
+    node.wait(TIMEOUT_MS - 1)
+    acknowledge(node, 2, 3)
+    node.tick_after(1)  # the first leadership transfer times out
+    with pytest.raises(ChangeDeferred):
+        node.change(PromoteLearner(1))
 
 
 def test_a_learner_is_not_asked_for_its_vote() -> None:

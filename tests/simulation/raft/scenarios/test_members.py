@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.raft.membership import RemoveMember, decode_membership
+from raftkv.raft.membership import PromoteLearner, RemoveMember, decode_membership
 from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message, RequestVote
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import WRITE, Operation, Outcome
@@ -130,6 +130,34 @@ def test_a_node_campaigns_until_its_removal_is_committed() -> None:
     assert leader.core is not None, "the leader runs"
     assert leader.core.membership.is_joint, "the final membership entry was lost"
     require_recovery(stage)
+
+
+def test_an_interrupted_promotion_does_not_prevent_an_election() -> None:
+    """Two of three voters are up, but the one with the longer log needs the vote of a learner that is ahead.
+
+    1. The leader appends the learner's promotion, which no other node receives.
+    2. The next leader's first entry reaches only the learner. Then that leader fails.
+    """
+    stage = Stage()
+    first = stage.elect()
+    voters = stage.others(first)
+    learner, _ = _take_in_learners(stage, first)
+    stage.run_ms(ELECTION_TIMEOUT_MS)
+    stage.separate([first], stage.others(first))
+    stage.deliver_appends_only_to(learner)
+    stage.change(first, PromoteLearner(learner.node_id))
+    stage.wait_until(lambda: learner.core.last_index > stage.ledger.last_index, "the learner has a new entry")
+    assert first.core.membership.is_joint
+    second = stage.leader()
+    assert second in voters
+    second.crash()
+    stage.run_ms(20)
+    stage.network.lets_through = lambda _: True
+    stage.network.heal()
+    stage.require(
+        lambda: stage.is_served() and stage.leader() is not learner, "no voter is elected", within_ms=5_000
+    )
+    stage.write(stage.leader())
 
 
 def test_learners_do_not_count_toward_a_commit() -> None:
