@@ -315,7 +315,10 @@ class _Reader:
         return None if self._error else self.real.key()
 
     def status(self) -> None:
-        if self._error:
+        try:
+            if self._error:
+                raise Exception(self._error)
+            self.real.status()
+        except Exception:
             self.real = None  # this frame stays in the traceback, and would keep the database locked
-            raise Exception(self._error)
-        self.real.status()
+            raise
