@@ -82,7 +82,7 @@ async def _play(world: World, episodes_count: int, *, has_clients: bool) -> int:
         groups = await world.bootstrap_shards(*layout, **settings)
     else:
         groups = [await world.bootstrap(*layout, **settings)]
-    injectors = [FaultInjector(world, group) for group in groups]
+    injectors = [FaultInjector(world, group, is_shard=len(groups) > 1) for group in groups]
     if has_clients:
         workload = Workload(world, groups)
         subscribers = Subscribers(world, groups[0])
@@ -132,10 +132,11 @@ async def _move_slot(world: World, groups: list[list[Machine]], stop: asyncio.Ev
 class FaultInjector:
     """Plays episodes on one Raft group."""
 
-    def __init__(self, world: World, group: list[Machine]) -> None:
+    def __init__(self, world: World, group: list[Machine], *, is_shard: bool) -> None:
         self._world = world
         self._random = world.random
         self._group = group
+        self._is_shard = is_shard
         self._minority_count = len(group) // 2
         self._invariants = Invariants(group[0].identity.cluster_id)
         #: The corrupted tables. A node may take a long time to detect the corruption.
@@ -292,7 +293,9 @@ class FaultInjector:
             if is_impostor:
                 clone.settings.update(original.settings, announce_host=original.name)
             clone.start()
-        if not is_impostor:
+        # While the originals are down, other shards cannot tell a quorum of clones from a shard that moved.
+        could_replace_shard = self._is_shard and len(clones) > self._minority_count
+        if not is_impostor and not could_replace_shard:
             await self._transient_faults(originals, kind="crash")
             await self.recover()
         await asyncio.sleep(2)
