@@ -13,7 +13,7 @@ from rich.console import Console
 
 from raftkv.admin.cluster import ClusterClient, MemberRow
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable, NotPermitted, PasswordRefused
-from raftkv.admin.members import add, id_of, remove, transfer
+from raftkv.admin.members import add, id_of, promote, remove, transfer
 from raftkv.admin.reconcile import plan_for
 from raftkv.cli.status import table_of_members
 from raftkv.engine.config.addresses import Member
@@ -32,6 +32,7 @@ def row(node_id: int, role: str = "voter", *, port: int = 0, state: str | None =
         id=node_id,
         name="f" * 40,
         role=role,
+        suffrage="voter" if role == "leader" else role,
         host="127.0.0.1",
         port=port or 7000 + node_id,
         peer_port=(port or 7000 + node_id) + 10_000,
@@ -153,6 +154,25 @@ def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
 
     assert asyncio.run(work()).lag == 0
     assert member.requests == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
+
+
+def test_a_learner_that_is_the_leader_still_needs_its_promotion() -> None:
+    member = FakeMember(free_port_run(1))
+    member.replies = [b"OK"]
+    (leader,) = member.rows
+    states = iter([[changed(leader, id=4, suffrage="learner")], [leader, row(4, "learner")]])
+
+    def on_look() -> None:
+        member.rows = next(states, [leader, row(4)])
+
+    member.on_look = on_look
+
+    async def work() -> MemberRow:
+        async with connected(member) as cluster:
+            return await promote(cluster, 4)
+
+    assert asyncio.run(work()).suffrage == "voter"
+    assert member.requests == ["RAFT PROMOTE 4"]
 
 
 def test_an_add_with_unknown_outcome_is_resolved_from_the_member_list() -> None:

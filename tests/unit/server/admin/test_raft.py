@@ -115,6 +115,7 @@ def test_members_are_rows_of_names_and_values() -> None:
         b"id": 5,
         b"name": member_name(CLUSTER_ID, 5).encode(),
         b"role": b"staged",
+        b"suffrage": b"staged",
         b"host": b"127.0.0.1",
         b"port": 7005,
         b"peer-port": 17005,
