@@ -286,6 +286,12 @@ MUTANTS = (
     ),
     # Raft §5.2: a vote must be durable before it counts, even in a single-voter cluster.
     Mutant(
+        "own_vote_counts_before_it_is_durable",
+        edited(election.become_candidate, "state.votes.clear()", "state.votes = {state.node_id: True}"),
+        killed_by=scenario("members", "test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable"),
+        failure=violation("ElectionSafety"),
+    ),
+    Mutant(
         "sole_voter_leads_immediately",
         wrapped(election, "become_candidate", _lead_immediately),
         killed_by=scenario("members", "test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable"),

@@ -643,6 +643,17 @@ def test_a_sole_voter_is_not_elected_by_the_sync_of_an_earlier_term() -> None:
     assert node.core.role is CANDIDATE
 
 
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_a_stray_reply_does_not_elect_a_sole_voter_before_its_vote_is_durable(is_granted: bool) -> None:
+    node = Node([1], voters=(1,))
+    node.tick_after(0)
+    ready = node.take()
+    node.step(vote_reply(2, 2, is_granted=is_granted))
+    assert node.core.role is CANDIDATE
+    node.persist(ready)
+    assert node.core.role is LEADER
+
+
 def test_a_sole_voter_does_not_lead_in_a_term_that_it_only_adopted() -> None:
     node = Node([1], voters=(1,))
     node.step(HeartbeatReply(2, 2, 1, 0))

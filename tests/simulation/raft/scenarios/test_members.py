@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.raft.membership import PromoteLearner, RemoveMember, decode_membership
-from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message, RequestVote
+from raftkv.raft.types import MEMBERSHIP, AppendEntries, Message, RequestVote, RequestVoteReply
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import WRITE, Operation, Outcome
 from tests.simulation.raft.profile import Profile
@@ -222,11 +222,15 @@ def _take_in_learners(stage: Stage, leader: Node) -> list[Node]:
 
 
 def test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable() -> None:
-    """The only voter crashes before its vote is synced. It must not have become leader yet."""
+    """The only voter crashes before its vote is synced. It must not have become leader yet.
+
+    A former member's reply to an old vote request, which carries the current term, must not elect it either.
+    """
     stage = Stage(1)
     (node,) = stage.nodes
     node.fsync_slowness = 10_000
     stage.run_ms(ELECTION_TIMEOUT_MS)
+    node.receive(RequestVoteReply(1, 2, node.node_id, is_pre_vote=False, is_granted=False))
     node.crash(kept_count=0)
     node.fsync_slowness = 1
     node.start()
