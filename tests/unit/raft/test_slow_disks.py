@@ -78,6 +78,14 @@ def test_a_vote_counts_though_the_candidate_asks_for_pre_votes_again() -> None:
     assert (node.core.role, node.core.current_term) == (LEADER, 2)
 
 
+def test_a_vote_counts_though_the_next_pre_vote_is_lost() -> None:
+    """After a transfer, a voter that is still syncing its vote denies pre-votes because of stickiness."""
+    node = candidate([1], voters=(1, 2))
+    node.tick_after(TIMEOUT_MS)
+    node.step(pre_vote_reply(2, 2, is_granted=False), vote_reply(2, 2))
+    assert (node.core.role, node.core.current_term) == (LEADER, 2)
+
+
 def test_a_late_denial_does_not_hide_a_granted_pre_vote() -> None:
     """A denial does not show which pre-vote request it answers."""
     node = Node([1])
