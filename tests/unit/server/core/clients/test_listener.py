@@ -9,11 +9,14 @@ import sys
 
 import pytest
 
+from raftkv.engine.config.addresses import Member
 from raftkv.engine.system import IS_LINUX
 from raftkv.engine.transport.acceptor import BoundPort, bind_port
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.replica.virtual_time import VirtualLoop
+from raftkv.server.core.config.settings import SHARD_NUMBER_MAX
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
+from tests.support.driven.shards import Shards
 
 
 def test_an_address_in_use_is_reported() -> None:
@@ -73,6 +76,29 @@ def test_client_ids_are_never_used_again() -> None:
     second = node.connect()
     second.send("CLIENT ID")
     assert (first.take(), second.take()) == (b":1\r\n", b":2\r\n")
+
+
+def test_an_id_from_another_node_is_no_redirect_target() -> None:
+    """Otherwise, a stranger would get the invalidations, and the cache would be stale without an error."""
+    cluster = three_nodes()
+    cache = cluster[2].connect_standalone()
+    (subscriber_id,) = cluster[3].ask("CLIENT ID")
+    assert "does not exist" in str(cache.ask(f"CLIENT TRACKING ON REDIRECT {subscriber_id}"))
+
+
+@pytest.mark.slow
+def test_client_ids_are_unique_across_shards() -> None:
+    shards = Shards(2)
+    nodes = [shards[number][node_id] for number in (1, 2) for node_id in (1, 2, 3)]
+    ids = [node.connect().connection.client_id for node in nodes for _ in range(10)]
+    assert len(set(ids)) == 60
+
+
+def test_client_ids_are_exact_in_javascript() -> None:
+    node = single_node()
+    node.set(node_id=2**31, members=(Member(2**31, "127.0.0.1", 7001),))
+    node.clients.adopt_shard(SHARD_NUMBER_MAX)
+    assert 0 < node.connect().connection.client_id < 2**53
 
 
 def test_other_leader_is_set_only_at_a_follower_with_a_leader() -> None:
