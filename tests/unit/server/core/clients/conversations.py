@@ -11,6 +11,17 @@ def blocked(node: Node, request: str = "BLPOP q 0") -> Client:
     return client
 
 
+def deliver_until_pop(follower: Node) -> None:
+    """Deliver messages until a blocked client of `follower` has sent its pop, which is then in transit."""
+    cluster = follower.cluster
+    cluster.is_held = True
+    cluster.settle()
+    while not follower.group.has_pending:
+        assert cluster.deliver(), "the client was not woken"
+        cluster.settle()
+    cluster.is_held = False
+
+
 MOVED_TO_1 = b"-MOVED 15495 127.0.0.1:7001\r\n"
 
 

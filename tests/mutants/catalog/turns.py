@@ -1,0 +1,37 @@
+"""Bugs in the turns that the blocked consumers of several nodes take."""
+
+from __future__ import annotations
+
+from raftkv.server.core.clients.blocked_keys import BlockedKeys
+from raftkv.server.core.clients.turns import ConsumerReports, StandIns
+from tests.mutants.mutant import Mutant, edited, returning
+
+_TESTS = "unit/server/core/clients/test_turns.py"
+
+MUTANTS = (
+    Mutant(
+        "consumer_is_called_before_the_commit",
+        edited(BlockedKeys._wake, "is_early and client.is_stand_in", "False"),
+        killed_by=f"{_TESTS}::test_a_consumer_that_leaves_during_a_stalled_commit_loses_no_job",
+    ),
+    Mutant(
+        "called_consumer_pops_before_its_node_has_the_push",
+        edited(ConsumerReports.on_call, "call.index", "0"),
+        killed_by=f"{_TESTS}::test_a_follower_whose_disk_hangs_takes_no_job",
+    ),
+    Mutant(
+        "turn_never_ends",
+        returning(StandIns, "on_tick", None),
+        killed_by=f"{_TESTS}::test_a_failed_follower_delays_the_jobs_of_other_nodes_once",
+    ),
+    Mutant(
+        "turn_outlasts_its_pop",
+        returning(StandIns, "on_pop", None),
+        killed_by=f"{_TESTS}::test_a_follower_that_is_slow_to_apply_its_pop_delays_nobody_else",
+    ),
+    Mutant(
+        "follower_waits_for_a_call_forever",
+        returning(BlockedKeys, "on_tick", None),
+        killed_by=f"{_TESTS}::test_a_follower_pops_after_one_turn_if_messages_are_lost",
+    ),
+)
