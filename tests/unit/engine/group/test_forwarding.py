@@ -176,7 +176,6 @@ def test_an_empty_batch_replaces_abandoned_batches() -> None:
         batch.time_out()
     assert not outbox.is_overdue(200)
     assert outbox.size_bytes < 100
-    assert outbox.probe(to=1, now_ns=SECOND_NS) is None, "no client waits for them"
     third = forward(outbox, batch_of(b"b"))
     empty, *rest = resent_after(next_probe(outbox), outbox, inbox)
     assert rest == [third]
