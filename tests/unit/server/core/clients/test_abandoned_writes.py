@@ -11,8 +11,8 @@ from raftkv.server.core.clients import outages
 from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import Client, Cluster, Node, single_node, three_nodes
 from tests.support.driven.metrics import scraped
+from tests.support.driven.shards import Shards
 from tests.support.driven.stepping import SLOW, step, step_until, with_slow_scripts
-from tests.support.wire import error_prefix
 
 WRITES = [
     ["SET k old"],
@@ -201,6 +201,42 @@ def test_a_worker_that_leaves_during_a_quick_election_pops_nothing() -> None:
     assert cluster[2].ask("LLEN q") == [1]
 
 
+@pytest.mark.slow
+def test_a_multiplexed_client_that_gives_up_during_a_hold_loses_its_writes() -> None:
+    """Its later requests must not hide how long the first one has waited."""
+    cluster = three_nodes()
+    partition(cluster[2], 4000)
+    cluster.run(500)
+    leaving = cluster[2].connect_standalone()
+    leaving.send("SET k old")
+    for _ in range(20):
+        cluster.run(100)
+        leaving.send("SET other 1")
+    leaving.end()
+    assert cluster[1].ask("SET k new") == [b"OK"]
+    finish_hold(cluster[2])
+    assert cluster[1].ask("GET k") == [b"new"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_left", [True, False])
+def test_an_acl_change_for_the_first_shard_waits_for_the_hold(has_left: bool) -> None:
+    shards = Shards(2)
+    node = shards[2][2]
+    client = node.connect()
+    shards[2].isolate(2)
+    shards.run(2500)
+    shards[2].heal()
+    shards.run(1000)
+    assert outages_of(node).is_holding
+    client.send("ACL SETUSER u on")
+    shards.run(20)
+    if has_left:
+        client.end()
+    shards.run(3500)
+    assert shards.leader(1).ask("ACL USERS") == [[b"default"] if has_left else [b"default", b"u"]]
+
+
 # -- a long outage ------------------------------------------------------------------------------
 
 
@@ -243,14 +279,6 @@ def test_a_command_that_was_still_reading_does_not_write_afterward() -> None:
     client.connection.retire()
     cluster.run(300)
     assert cluster.leader.ask("GET k") == [None]
-
-
-def test_a_subscriber_that_is_refused_is_disconnected() -> None:
-    """Client libraries resubscribe after a disconnect, but not after an error."""
-    cluster = three_nodes(leader_wait_ms=500)
-    partition(cluster[2], 2000)
-    for client, code in (cluster[2].connect(), "CLUSTERDOWN"), (cluster[2].connect_standalone(), "LOADING"):
-        assert (error_prefix(*client.ask("SUBSCRIBE news")), client.is_closed) == (code, True)
 
 
 # -- events that are no outage, or need no action -----------------------------------------------

@@ -77,10 +77,12 @@ def test_no_revoked_password_works_at_any_point_of_the_log() -> None:
         listeners = []
         for password in "leaked", "interim":
             client = cluster[2].connect()
-            if ask(client, f"HELLO 3 AUTH default {password}", "CLIENT TRACKING ON BCAST") == ["", ""]:
+            if ask(client, f"HELLO 3 AUTH default {password}") == [""]:
                 accepted.add(password)
                 listeners.append(client)
                 assert ask(client, BACKUP, "CLUSTER GETKEYSINSLOT 0 1") == ["LOADING"] * 2
+        for client in listeners:  # last, because an unavailable node soon disconnects a tracking client
+            assert ask(client, "CLIENT TRACKING ON BCAST") == [""]
         replay_one_entry(cluster[2], cluster[1])
         assert not any(b"card" in client.take() for client in listeners)
     assert accepted == {"leaked", "interim"}

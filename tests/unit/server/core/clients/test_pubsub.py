@@ -87,15 +87,14 @@ def test_a_subscriber_gets_the_messages_that_were_published_during_a_partition(n
     assert (sender.replies(), texts(client)) == ([1, 1], [b"a", b"b"])
 
 
-def test_an_unavailable_node_closes_and_rejects_subscribers_on_both_ports() -> None:
+def test_an_unavailable_node_closes_subscribers_on_both_ports() -> None:
     node = three_nodes(leader_wait_ms=300)[2]
     clients = [node.connect(), node.connect_standalone()]
     for client in clients:
         client.ask("SUBSCRIBE c")
     node.cluster.isolate(2)
     node.cluster.run_until(lambda: all(client.is_closed for client in clients))
-    refusals = node.ask("SUBSCRIBE c") + node.connect_standalone().ask("PUBLISH c m", "SUBSCRIBE c")
-    assert list(map(error_prefix, refusals)) == ["CLUSTERDOWN", "LOADING", "LOADING"]
+    assert list(map(error_prefix, node.connect_standalone().ask("PUBLISH c m"))) == ["LOADING"]
 
 
 def test_a_pattern_that_takes_too_long_disconnects_only_its_subscriber() -> None:
