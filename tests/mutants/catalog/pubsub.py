@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv.engine.group.reads import Reads
+from raftkv.server.core.clients.listener import Clients
 from raftkv.server.core.clients.peer_subscribers import Confirmations, PeerSubscribers
 from raftkv.server.core.clients.pubsub import PubSub
 from tests.mutants.mutant import Mutant, edited, returning
@@ -25,6 +26,12 @@ MUTANTS = (
         "subscribers_of_a_stuck_follower_stay",
         returning(Reads, "probe", None),
         killed_by=f"{_PUBSUB}::test_a_follower_that_stops_applying_disconnects_its_subscribers",
+    ),
+    Mutant(
+        "new_subscribers_of_a_stuck_follower_stay",
+        edited(Clients._check_connections, "self._dismiss_if_waiting(connection)", "pass"),
+        killed_by="unit/server/core/clients/test_outages.py"
+        "::test_an_unavailable_node_releases_new_listeners_but_not_at_once",
     ),
     Mutant(
         "subscribers_of_skipped_patterns_stay",

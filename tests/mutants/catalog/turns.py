@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
 from raftkv.server.core.clients.turns import ConsumerReports, StandIns
-from tests.mutants.mutant import Mutant, edited, returning
+from tests.mutants.mutant import Mutant, combined, edited, returning
 
 _TESTS = "unit/server/core/clients/test_turns.py"
 
@@ -23,6 +23,12 @@ MUTANTS = (
         "turn_never_ends",
         returning(StandIns, "on_tick", None),
         killed_by=f"{_TESTS}::test_a_failed_follower_delays_the_jobs_of_other_nodes_once",
+    ),
+    Mutant(
+        "jobs_wait_for_a_failed_follower",
+        combined(returning(StandIns, "on_tick", None), returning(BlockedKeys, "on_tick", None)),
+        killed_by="simulation/nodes/test_turns.py::test_no_job_waits_for_two_frozen_followers_of_five",
+        failure="AssertionError: consumers: .* jobs have waited",
     ),
     Mutant(
         "turn_outlasts_its_pop",

@@ -18,6 +18,7 @@ from typing import Any, Final
 from raftkv.engine.health.reports import Priority
 from raftkv.engine.storage.directory import REJOINS
 from raftkv.server.core.keyspace.slots import slot_of
+from tests.simulation.nodes.consumers import Consumers
 from tests.simulation.nodes.invariants import Invariants
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.subscribers import Subscribers
@@ -86,6 +87,7 @@ async def _play(world: World, episodes_count: int, *, has_clients: bool) -> int:
     if has_clients:
         workload = Workload(world, groups)
         subscribers = Subscribers(world, groups[0])
+        consumers = Consumers(world, groups[0])
     stop = asyncio.Event()
     migration_task = asyncio.create_task(_move_slot(world, groups, stop))
     for _ in range(episodes_count):
@@ -101,6 +103,7 @@ async def _play(world: World, episodes_count: int, *, has_clients: bool) -> int:
     answered_count = 0
     if has_clients:
         await subscribers.finish()
+        await consumers.finish()
         answered_count = await workload.finish()
     for group in groups:
         await world.check_equal(group)
