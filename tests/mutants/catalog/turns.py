@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
-from raftkv.server.core.clients.turns import ConsumerReports, StandIns
+from raftkv.server.core.clients.turns import ConsumerReporter, StandIns
 from tests.mutants.mutant import Mutant, combined, edited, returning
 
 _TESTS = "unit/server/core/clients/test_turns.py"
@@ -16,7 +16,7 @@ MUTANTS = (
     ),
     Mutant(
         "called_consumer_pops_before_its_node_has_the_push",
-        edited(ConsumerReports.on_call, "call.index", "0"),
+        edited(ConsumerReporter.on_call, "call.index", "0"),
         killed_by=f"{_TESTS}::test_a_follower_whose_disk_hangs_takes_no_job",
     ),
     Mutant(

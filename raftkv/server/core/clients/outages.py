@@ -24,8 +24,8 @@ ordinary failover, or one election timeout if the node lost its leadership.
   later finishes its hold, but runs the writes that other nodes forward.
 
 A running node that cannot serve requests for `leader_wait_ms`, for any reason, is *unavailable*. It sends
-its clients to other nodes, as a Redis server does while it loads its data, including those that only wait.
-Its recovery is a restart, even if it is the leader.
+its clients to other nodes, as a Redis server does while it loads its data. That includes blocked, subscribed
+and tracking clients on every port. Its recovery is a restart, even if it is the leader.
 
 Writes that were forwarded before the node noticed the outage may still be in its kernel, so it resets their
 connection. After the hold, it resends them, or cancels them all if one of their clients has left.

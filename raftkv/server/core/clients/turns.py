@@ -3,25 +3,25 @@
 A *consumer* is a client that waits in BLPOP, XREADGROUP or a similar command. The leader learns of a push
 before the followers do, so without this module, its own consumers would take every element.
 
-    follower (`ConsumerReports`)                  leader (`StandIns`)
+    follower (`ConsumerReporter`)                  leader (`StandIns`)
     a consumer goes to sleep      -- report -->   queues a *stand-in* for it in `BlockedKeys`
                                                   a push commits, and wakes the stand-in
     applies the push, then wakes  <--- call ---   keeps the element from other consumers
     the consumer, which pops      --- write -->   removes the stand-in once the pop is applied
 
 **The rule.** The order is only a hint. The leader never pops for a client of another node, and nobody waits
-for a message for longer than one *turn* of two heartbeat intervals:
+for a message for longer than the *call timeout* of two heartbeat intervals:
 
-* If a called consumer neither pops nor leaves within a turn, the leader forgets *all* consumers of that node.
-  A failed node therefore delays one turn's jobs, however many consumers it has. The leader also forgets them
-  after a missing report, or three seconds without one.
-* A follower that sees an element waits one turn for a call, and then pops without one.
+* If a called consumer neither pops nor leaves in time, the leader forgets *all* consumers of that node. A
+  failed node therefore delays jobs once, however many consumers it has. The leader also forgets them after a
+  gap in the report numbers, or three seconds without a report.
+* A follower that sees an element, but gets no call in time, pops without one.
 * A follower withdraws its consumers if it cannot forward their pops. It reports them again once it has caught
   up with the leader, which it checks every second and after each leader change.
 
 **A call follows the push's commit, and the follower acts on it only after applying the push.** A pop commits
-whether or not its client gets the reply, so an earlier pop could lose jobs: that of a client that gives up
-during a stalled commit, or one for each consumer of a follower whose disk hangs.
+even if its client never gets the reply, so popping earlier could lose jobs. A client might give up while the
+push waits to commit, and a follower with a hung disk would pop one job per consumer, and deliver none.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class ConsumersForgotten(msgspec.Struct, array_like=True, tag=8):
     """Tells a follower that the leader has forgotten all its consumers."""
 
 
-class ConsumerReports:
+class ConsumerReporter:
     """Reports a follower's consumers to the leader, and wakes those that the leader calls."""
 
     def __init__(
@@ -92,8 +92,8 @@ class ConsumerReports:
     ) -> None:
         """Prepare to report. `may_pop` returns True if this node would forward a pop without delay.
 
-        `bytes_max` limits the memory of the leader's stand-ins for all followers. Consumers beyond this
-        node's share are not reported, and pop as soon as they see an element.
+        `bytes_max` limits the memory of the leader's stand-ins for all followers. Each follower keeps to
+        its share. Further consumers are not reported, and pop without a call unless a reported one is ahead.
         """
         self._group = group
         self._blocked = blocked
@@ -141,16 +141,14 @@ class ConsumerReports:
         """Send a report, so that the leader notices a lost one, or try to resume reporting."""
         if self._seq is None:
             self._resume_when_caught_up()
-        elif self._seq and not self._maybe_withdraw():
+        elif not self._withdraw_if_unable():
             self._send([])
-            if self._seq and not self._reported:
-                self._seq = 0  # the leader may forget this node, which now falls silent
 
     def _wake(self, client_ids: list[int]) -> None:
-        if not self._maybe_withdraw():
+        if not self._withdraw_if_unable():
             for client_id in client_ids:
                 if client_id in self._reported:
-                    self._blocked.wake(self._reported[client_id])
+                    self._blocked.wake_called(self._reported[client_id])
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -159,7 +157,7 @@ class ConsumerReports:
 
     def _report(self) -> None:
         self._is_scheduled = False
-        if self._maybe_withdraw():
+        if self._withdraw_if_unable():
             return
         now_ns = self._group.clock.now_ns()
         share_bytes = self._bytes_max // max(1, len(self._group.core.peers))
@@ -191,10 +189,10 @@ class ConsumerReports:
         if not self._links.send_pubsub(self._group.leader_id, msgspec.msgpack.encode(report)):
             self._stop()
 
-    def _maybe_withdraw(self) -> bool:
+    def _withdraw_if_unable(self) -> bool:
         """Withdraw all consumers if they cannot pop now. Return True if this node no longer reports."""
         if self._seq is not None and not self._may_pop():
-            self._seq = 0
+            self._seq = 0  # an empty first report makes the leader drop all stand-ins
             self._send([])
             self._stop()
         return self._seq is None
@@ -234,11 +232,11 @@ class _Follower:
     #: The number of the next report, and when the last one arrived, in `DeadlineClock` time.
     seq: int = 0
     reported_ns: int = 0
-    #: Both by client id: the stand-ins, and when the turns of the called consumers end, earliest first.
+    #: Both by client id: the stand-ins, and by when the called consumers must pop, earliest first.
     stand_ins: dict[int, BlockedClient] = field(default_factory=dict)
-    turn_ends_ns: dict[int, int] = field(default_factory=dict)
+    pop_deadlines_ns: dict[int, int] = field(default_factory=dict)
     #: The consumers to call in the next message.
-    uncalled_ids: list[int] = field(default_factory=list)
+    unsent_call_ids: list[int] = field(default_factory=list)
 
 
 class StandIns:
@@ -257,7 +255,7 @@ class StandIns:
             self._followers[peer] = _Follower(peer)
         follower = self._followers.get(peer)
         if follower is None or report.seq != follower.seq:
-            self._reject(peer)
+            self._forget_and_notify(peer)
             return
         follower.seq += 1
         follower.reported_ns = self._group.deadline_clock.now_ns
@@ -274,38 +272,39 @@ class StandIns:
             self._blocked.add(stand_in)
 
     def on_pop(self, client_id: int, index: int) -> None:
-        """Note that a consumer's pop runs in the log entry `index`. Its turn ends once that is applied.
+        """Cancel the call timeout of a consumer whose pop is in entry `index`. Then remove its stand-in.
 
-        Waiting for the follower's report instead would let its slow disk delay the jobs of all nodes.
+        The stand-in keeps its element from others until that entry is applied. Waiting for the follower's
+        report instead would let its slow disk delay the jobs of all nodes.
         """
         for follower in self._followers.values():
             if client_id in follower.stand_ins:
-                follower.turn_ends_ns.pop(client_id, None)
+                follower.pop_deadlines_ns.pop(client_id, None)
                 self._remove_when_applied(follower, client_id, follower.stand_ins[client_id], index)
 
     @property
     def needs_ticks(self) -> bool:
-        return any(follower.turn_ends_ns for follower in self._followers.values())
+        return any(follower.pop_deadlines_ns for follower in self._followers.values())
 
     def on_tick(self) -> None:
         """Forget the consumers of the followers that are silent, or have not answered a call in time."""
         now_ns = self._group.deadline_clock.now_ns
         for follower in list(self._followers.values()):
-            if next(iter(follower.turn_ends_ns.values()), now_ns) < now_ns:
-                self._reject(follower.node_id)
+            if next(iter(follower.pop_deadlines_ns.values()), now_ns) < now_ns:
+                self._forget_and_notify(follower.node_id)
             elif now_ns - follower.reported_ns > _SILENCE_NS_MAX:
                 self._forget(follower.node_id)
 
     def _call(self, follower: _Follower, client_id: int) -> None:
-        follower.turn_ends_ns[client_id] = self._blocked.begin_turn()
-        if not follower.uncalled_ids:
+        follower.pop_deadlines_ns[client_id] = self._blocked.begin_call_timeout()
+        if not follower.unsent_call_ids:
             self._group.when_stored(partial(self._send_calls, follower))
-        follower.uncalled_ids.append(client_id)
+        follower.unsent_call_ids.append(client_id)
 
     def _send_calls(self, follower: _Follower) -> None:
         core = self._group.core
-        frame = msgspec.msgpack.encode(ConsumersCall(follower.uncalled_ids, core.last_applied))
-        follower.uncalled_ids.clear()
+        frame = msgspec.msgpack.encode(ConsumersCall(follower.unsent_call_ids, core.last_applied))
+        follower.unsent_call_ids.clear()
         core.announce_commit([follower.node_id])
         if not self._links.send_pubsub(follower.node_id, frame):
             self._forget(follower.node_id)
@@ -324,7 +323,7 @@ class StandIns:
 
     def _remove(self, follower: _Follower, client_id: int) -> None:
         if (stand_in := follower.stand_ins.pop(client_id, None)) is not None:
-            follower.turn_ends_ns.pop(client_id, None)
+            follower.pop_deadlines_ns.pop(client_id, None)
             self._blocked.remove(stand_in)
 
     def _forget(self, peer: int) -> None:
@@ -332,7 +331,7 @@ class StandIns:
             for client_id in list(follower.stand_ins):
                 self._remove(follower, client_id)
 
-    def _reject(self, peer: int) -> None:
+    def _forget_and_notify(self, peer: int) -> None:
         self._forget(peer)
         self._links.send_pubsub(peer, msgspec.msgpack.encode(ConsumersForgotten()))
 

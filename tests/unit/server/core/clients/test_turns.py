@@ -1,4 +1,4 @@
-"""Blocked consumers on all nodes take turns, and a failed node delays the others' jobs by one turn."""
+"""Blocked consumers on all nodes take turns, and a failed node delays the others' jobs only once."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.driven.cluster import Client, Cluster, Node, info, three_node
 from tests.support.driven.shards import Shards
 from tests.unit.server.core.clients.conversations import blocked, deliver_until_pop
 
-#: Two heartbeat intervals, and the ticks that notice their end.
-TURN_MS = 230
+#: The call timeout of two heartbeat intervals, and the ticks that notice its end.
+TIMEOUT_MS = 230
 
 
 def queue_up(cluster: Cluster, node_ids: list[int], request: str = "BLPOP q 0") -> list[Client]:
@@ -103,7 +103,7 @@ def test_one_push_of_several_elements_costs_one_pop_each() -> None:
     clients = queue_up(cluster, [2, 1, 3, 1, 2, 3])
     commands_count = cluster[1].group.applier.commands_count
     cluster[1].ask("RPUSH q a b c")
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert served(clients) == [0, 1, 2]
     assert cluster[1].group.applier.commands_count == commands_count + 4
 
@@ -193,7 +193,7 @@ def test_a_failed_follower_delays_the_jobs_of_other_nodes_once(fault: str, count
     clients = queue_up(cluster, [3, 1])
     FAULTS[fault](cluster[2])
     cluster[1].ask("RPUSH q a b")
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert served(clients) == [0, 1]
     for client in clients:
         client.ask("BLPOP q 0")
@@ -210,7 +210,7 @@ def test_a_follower_whose_disk_hangs_takes_no_job() -> None:
     queue_up(cluster, [2, 2])
     hang_disk(cluster[2])
     cluster[1].ask("RPUSH q a b")
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert cluster[1].ask("LLEN q") == [2]
 
 
@@ -222,7 +222,7 @@ def test_a_consumer_that_leaves_during_a_stalled_commit_loses_no_job() -> None:
     cluster.run(50)
     leaving.end()
     cluster.heal()
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert cluster[1].ask("LLEN q") == [1]
 
 
@@ -249,7 +249,7 @@ def test_a_follower_pops_after_one_turn_if_messages_are_lost(sender: int) -> Non
     cluster[sender].links.send_pubsub = lambda _to, _body: True
     client = blocked(cluster[2])
     cluster[1].ask("RPUSH q a")
-    cluster.run(TURN_MS - 50)
+    cluster.run(TIMEOUT_MS - 50)
     assert client.replies() == []
     cluster.run(50)
     assert client.replies() == [[b"q", b"a"]]
@@ -276,7 +276,7 @@ def test_a_follower_that_was_only_slow_gets_its_place_back() -> None:
     clients = queue_up(cluster, [2, 1])
     hang_disk(cluster[2])
     cluster[1].ask("RPUSH q a")
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert served(clients) == [1]
     clients[1].ask("BLPOP q 0")
     cluster.heal()
@@ -289,7 +289,7 @@ def test_no_job_is_stranded_if_all_followers_miss_their_turn() -> None:
     cluster[1].links.send_pubsub = lambda _to, _body: False
     clients = queue_up(cluster, [2, 3])
     cluster[1].ask("RPUSH q a b")
-    cluster.run(TURN_MS)
+    cluster.run(TIMEOUT_MS)
     assert served(clients) == [0, 1]
 
 
@@ -336,7 +336,7 @@ def test_lost_messages_cost_no_job_and_leave_no_stand_in_behind(seed: int) -> No
             cluster.elect(random.randint(1, 3))
         if number % 5 == 0:
             cluster.run_seconds(1)
-        cluster.run(TURN_MS)
+        cluster.run(TIMEOUT_MS)
         for client in clients:
             for _, job in client.replies():
                 jobs.append(int(job))
