@@ -17,7 +17,8 @@ for a message for longer than the *call timeout* of two heartbeat intervals:
   gap in the report numbers, or three seconds without a report.
 * A follower that sees an element, but gets no call in time, pops without one.
 * A follower withdraws its consumers if it cannot forward their pops. It reports them again once it has caught
-  up with the leader, which it checks every second and after each leader change.
+  up with the leader, which it checks every second and after each leader change. If the leader keeps
+  forgetting them, the follower backs off, so that a node that stays slow rarely delays a job.
 
 **A call follows the push's commit, and the follower acts on it only after applying the push.** A pop commits
 even if its client never gets the reply, so popping earlier could lose jobs. A client might give up while the
@@ -45,6 +46,7 @@ from raftkv.server.core.types.collections import List, SortedSet
 _REPORT_BYTES: Final = 256 << 10
 #: The leader forgets the consumers of a node that has sent no report for this long.
 _SILENCE_NS_MAX: Final = 3_000_000_000
+_BACKOFF_SECONDS_MAX: Final = 30
 
 
 class SleepingConsumer(msgspec.Struct, array_like=True):
@@ -111,6 +113,10 @@ class ConsumerReporter:
         self._seq: int | None = None
         self._is_scheduled = False
         self._is_catching_up = False
+        #: The seconds left to wait after the leader has forgotten this node, and the wait for the next time.
+        #: The latter shrinks with each second in which the node reports.
+        self._pause_seconds = 0
+        self._backoff_seconds = 0
         group.add_transition_listener(self._on_transition)
 
     def on_sleep(self, client_id: int, client: BlockedClient) -> None:
@@ -134,15 +140,20 @@ class ConsumerReporter:
             self._group.wake()
 
     def on_forgotten(self, peer: int) -> None:
-        if peer == self._group.leader_id:
+        if peer == self._group.leader_id and self._seq is not None:
             self._stop()
+            self._pause_seconds = self._backoff_seconds
+            self._backoff_seconds = min(2 * self._backoff_seconds + 1, _BACKOFF_SECONDS_MAX)
 
     def on_second(self) -> None:
         """Send a report, so that the leader notices a lost one, or try to resume reporting."""
-        if self._seq is None:
-            self._resume_when_caught_up()
-        elif not self._withdraw_if_unable():
+        if not self._withdraw_if_unable():
             self._send([])
+            self._backoff_seconds = max(0, self._backoff_seconds - 1)
+        elif self._pause_seconds:
+            self._pause_seconds -= 1
+        else:
+            self._resume_when_caught_up()
 
     def _wake(self, client_ids: list[int]) -> None:
         if not self._withdraw_if_unable():

@@ -284,6 +284,27 @@ def test_a_follower_that_was_only_slow_gets_its_place_back() -> None:
     assert hand_out(cluster[1], clients, 2) == [0, 1]
 
 
+@pytest.mark.slow
+def test_a_follower_that_stays_slow_is_given_ever_fewer_chances() -> None:
+    """It catches up between the jobs, but misses every call."""
+    cluster = three_nodes()
+    clients = queue_up(cluster, [2, 1])
+    delayed = []
+    for second in range(20):
+        hang_disk(cluster[2])
+        cluster[1].ask("RPUSH q a")
+        if not served(clients):
+            delayed.append(second)
+            cluster.run(TIMEOUT_MS)
+            assert served(clients) == [1]
+        clients[1].ask("BLPOP q 0")
+        cluster.heal()
+        cluster.run_seconds(1)
+    assert delayed == [0, 1, 3, 7, 15]
+    cluster.run_seconds(11)
+    assert hand_out(cluster[1], clients, 2) == [0, 1]
+
+
 def test_no_job_is_stranded_if_all_followers_miss_their_turn() -> None:
     cluster = three_nodes()
     cluster[1].links.send_pubsub = lambda _to, _body: False
