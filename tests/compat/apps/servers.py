@@ -1,15 +1,18 @@
-"""Runs three raftkv nodes on loopback, with a relay between them that can partition them."""
+"""Runs three raftkv nodes on loopback, with a relay that can partition them and a load balancer."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Iterator
+import itertools
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.robustness.consistency.links import links_between
-from tests.robustness.consistency.relay import ThreadedRelay
+from tests.robustness.consistency.links import Link, links_between
+from tests.robustness.consistency.relay import UNNAMED, ThreadedRelay
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.wire import LOOPBACK
 
 HOSTS = (1, 2, 3)
 
@@ -25,6 +28,32 @@ class _Network(ThreadedRelay):
     def restore(self) -> None:
         """Deliver all packets again."""
         self._loop.call_soon_threadsafe(self.heal)
+
+
+class _LoadBalancer(ThreadedRelay):
+    """A relay with a single port for clients."""
+
+    def __init__(self, nodes: Sequence[NodeProcess]) -> None:
+        super().__init__()
+        self._nodes = itertools.cycle(nodes)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: int) -> None:
+        node = next(self._nodes)
+        node_reader, node_writer = await asyncio.open_connection(LOOPBACK, node.standalone_port)
+        with contextlib.closing(node_writer):
+            await self._forward((reader, writer), (node_reader, node_writer), Link(UNNAMED, to))
+
+
+@contextlib.contextmanager
+def load_balancer(nodes: Sequence[NodeProcess]) -> Iterator[int]:
+    """Yield a port that sends each new connection to the standalone port of the next node.
+
+    Applications reach a cluster this way through a Kubernetes Service. There are no health checks, so the
+    nodes must keep running. To test the loss of a node with clients, use `failover.network.Service`.
+    """
+    with _LoadBalancer(nodes) as balancer:
+        (port,) = balancer.run(balancer.open([UNNAMED]))
+        yield port
 
 
 @dataclass(slots=True)

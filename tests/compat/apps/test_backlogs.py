@@ -12,6 +12,7 @@ import rq
 from redis import Redis
 
 from tests.compat.apps.application import Application, ask
+from tests.compat.apps.servers import load_balancer
 from tests.support.cluster import Cluster
 from tests.support.effort import by_effort
 
@@ -24,8 +25,9 @@ _BATCH = 100
 
 
 @pytest.fixture
-def port(cluster: Cluster) -> int:
-    return cluster.followers()[0].standalone_port
+def port(cluster: Cluster) -> Iterator[int]:
+    with load_balancer(cluster.nodes) as balanced:
+        yield balanced
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The job queues of `make bench`."""
+"""The job queues of `make bench`, which measures one node's port at a time."""
 
 from __future__ import annotations
 

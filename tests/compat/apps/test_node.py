@@ -34,8 +34,9 @@ def test_client(trial: Trial, library: str) -> None:
     run_program(trial, f"client.js {library} {mode} {trial.port}")
     # ioredis repeats the requests that were in flight on a lost connection.
     repeats_max = KILLS * CLIENTS if trial.is_cluster and library == "ioredis" else 0
+    client = Redis(port=trial.nodes[0].standalone_port)
     for key in ("{a}sent", "{a}done"):
-        trial.check_once(Redis(port=trial.node.standalone_port).lrange(key, 0, -1), repeats_max=repeats_max)
+        trial.check_once(client.lrange(key, 0, -1), repeats_max=repeats_max)
 
 
 @pytest.mark.parametrize("name", ["bullmq", "socket.io", "socket.io-streams"])
@@ -48,7 +49,10 @@ def test_application(trial: Trial, name: str) -> None:
 def test_a_bullmq_worker_keeps_its_lock_during_a_bulk_add_and_closes_quietly(
     cluster: Cluster, is_at_leader: bool
 ) -> None:
-    """Without time slicing, a lock renewal waits for nearly all jobs. With 100,000, the lock expires."""
+    """Without time slicing, a lock renewal waits for nearly all jobs. With 100,000, the lock expires.
+
+    All clients use one node, because the test is about how that node shares its time between them.
+    """
     count = 8000
     node = cluster.wait_for_leader() if is_at_leader else cluster.followers()[0]
     result = json.loads(run("node", CHECKOUT / "tests/compat/apps/bulk_add.js", node.standalone_port, count))
@@ -57,6 +61,7 @@ def test_a_bullmq_worker_keeps_its_lock_during_a_bulk_add_and_closes_quietly(
 
 
 def test_ioredis_over_tls(tmp_path: Path) -> None:
+    """Uses both TLS ports of one follower, with one client each."""
     ca = Authority(tmp_path)
     with Cluster(tmp_path, settings=ca.cluster_settings(), tls=ca.client("app")) as cluster:
         cluster.start_and_wait()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.apps.application import LIBRARIES, Application, ask
-from tests.compat.apps.servers import RaftkvServers, running_raftkv
+from tests.compat.apps.servers import RaftkvServers, load_balancer, running_raftkv
 from tests.support.effort import by_effort
 from tests.support.waiting import wait_until
 from tests.support.wire import LOOPBACK
@@ -27,11 +27,10 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_temporary_loss_of_quorum(servers: RaftkvServers, tmp_path: Path) -> None:
-    """Each library has a worker on a follower's standalone port. Release runs add one that uses Sentinel."""
-    port = servers.cluster.followers()[0].standalone_port
+    """Each library has a worker behind a load balancer. Release runs add one that uses Sentinel."""
     sentinels = [(LOOPBACK, each) for each in servers.sentinel_ports.values()]
-    ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": sentinels}}
-    with contextlib.ExitStack() as stack:
+    with load_balancer(servers.cluster.nodes) as port, contextlib.ExitStack() as stack:
+        ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": sentinels}}
         applications = {}
         for library in LIBRARIES:
             for way in by_effort(ci=["standalone"], release=list(ways)):

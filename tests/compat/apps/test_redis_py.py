@@ -88,7 +88,7 @@ def test_watched_transaction_loses_no_update(trial: Trial) -> None:
 
 @on_both_ports
 def test_subscriber_gets_messages_once_and_in_order(trial: Trial) -> None:
-    """All clients stay at the node that survives, because a message may be lost with a node."""
+    """All clients stay at nodes that survive, because a message may be lost with a node."""
     client = connect(trial)
     if trial.is_cluster:
         node = client.get_node("127.0.0.1", trial.port)
@@ -119,8 +119,10 @@ def test_cache_follows_the_writes_of_another_client(trial: Trial) -> None:
         wait_until(lambda: readers[key].get(key) == b"%d" % number, "the invalidation")
 
     trial.run(step)
-    server = Redis(port=trial.cluster.wait_for_leader().port if trial.is_cluster else trial.port)
+    servers = [Redis(port=node.standalone_port) for node in trial.cluster.nodes]  # statistics are per node
     writer.set("constant", "value")
-    server.config_resetstat()
+    for server in servers:
+        server.config_resetstat()
     assert {reader.get("constant") for reader in readers.values() for _ in range(10)} == {b"value"}
-    assert server.info("commandstats")["cmdstat_get"]["calls"] == CLIENTS
+    gets = [server.info("commandstats").get("cmdstat_get", {"calls": 0}) for server in servers]
+    assert sum(each["calls"] for each in gets) == CLIENTS

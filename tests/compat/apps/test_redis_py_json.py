@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
+from tests.compat.apps.servers import load_balancer
 from tests.support.cluster import Cluster
 from tests.support.effort import by_effort
 
@@ -19,11 +21,16 @@ FILES = ["tests/test_json.py", *by_effort(ci=[], release=["tests/test_asyncio/te
 NEVER_RUN = {"test_clear", "test_toggle"}
 
 
+@pytest.fixture
+def url(cluster: Cluster) -> Iterator[str]:
+    """Only followers get connections, so that the replies to writes travel in the log."""
+    with load_balancer(cluster.followers()) as port:
+        yield f"redis://127.0.0.1:{port}/0"
+
+
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_json_tests_of_redis_py_pass(cluster: Cluster, tmp_path: Path, protocol: int) -> None:
-    """They talk to a follower, so the replies to their writes travel in the log. raftkv rejects FPHA."""
-    follower = next(node for node in cluster.nodes if node is not cluster.leader())
-    url = f"redis://127.0.0.1:{follower.standalone_port}/0"
+def test_json_tests_of_redis_py_pass(url: str, tmp_path: Path, protocol: int) -> None:
+    """raftkv rejects FPHA."""
     report = tmp_path / "report.xml"
     options = [
         f"--redis-url={url}",

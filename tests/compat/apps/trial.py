@@ -1,4 +1,8 @@
-"""Runs an application against a node while it gains and loses leadership, and then kills the leader.
+"""Runs an application while its nodes gain and lose leadership, and then kills the leader.
+
+On the standalone port, a load balancer spreads the connections over two nodes. Each of them leads for a
+while, and then the third node takes over and is killed. That node has no clients, because they could not know
+the outcome of their last requests; `failover/` tests that case. Cluster clients choose their own nodes.
 
 The application works in numbered steps. A step that returns is acknowledged, and must take effect exactly
 once. On the standalone port, no step may fail. On the cluster port, failover errors are allowed, because the
@@ -12,7 +16,7 @@ import re
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 from subprocess import Popen
@@ -49,13 +53,16 @@ on_both_ports = pytest.mark.parametrize("trial", ["standalone", "cluster"], indi
 
 
 class Trial(Application):
-    """An application, its node, and the outcomes of its steps."""
+    """An application, its nodes, and the outcomes of its steps."""
 
-    def __init__(self, cluster: Cluster, *, is_cluster: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, nodes: Sequence[NodeProcess], port: int, *, is_cluster: bool
+    ) -> None:
+        """`port` leads to `nodes`, which are never killed. The first of them must be a follower."""
         self.cluster = cluster
         self.is_cluster = is_cluster
-        self.node = cluster.followers()[0]
-        self.port = self.node.port if is_cluster else self.node.standalone_port
+        self.nodes = nodes
+        self.port = port
         super().__init__(cluster.directory, port=self.port)
         self.acknowledged: list[int] = []
         self.uncertain: dict[int, Exception] = {}
@@ -98,12 +105,12 @@ class Trial(Application):
             clients = [pool.submit(work) for _ in range(CLIENTS)]
             try:
                 wait_for_progress()
-                make_leader(self.cluster, self.node)
+                make_leader(self.cluster, self.nodes[0])
                 for _ in range(KILLS if self.is_cluster else _STANDALONE_KILLS):
                     wait_for_progress()
                     leader = self.cluster.wait_for_leader()
-                    if leader is self.node:
-                        leader = self.cluster.followers()[0]
+                    if leader in self.nodes:
+                        leader = next(node for node in self.cluster.nodes if node not in self.nodes)
                         make_leader(self.cluster, leader)
                         wait_for_progress()
                     self._count_errors(leader)

@@ -31,6 +31,7 @@ _HANDSHAKE_BYTES_MAX = 1 << 16
 UNNAMED = 0
 
 _Result = TypeVar("_Result")
+_Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Relay:
@@ -124,16 +125,20 @@ class Relay:
             writers |= {writer, other_writer}
             try:
                 other_writer.write(handshake)
-                async with asyncio.TaskGroup() as group:
-                    there = group.create_task(self._pump(reader, other_writer, link))
-                    back = group.create_task(self._pump(other_reader, writer, link))
-                    await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
-                    there.cancel()
-                    back.cancel()
+                await self._forward((reader, writer), (other_reader, other_writer), link)
             finally:
                 writers -= {writer, other_writer}
         finally:
             other_writer.transport.abort()
+
+    async def _forward(self, dialer: _Streams, listener: _Streams, link: Link) -> None:
+        """Copy data in both directions until either end closes its connection."""
+        async with asyncio.TaskGroup() as group:
+            there = group.create_task(self._pump(dialer[0], listener[1], link))
+            back = group.create_task(self._pump(listener[0], dialer[1], link))
+            await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
+            there.cancel()
+            back.cancel()
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, link: Link) -> None:
         with contextlib.suppress(OSError):
