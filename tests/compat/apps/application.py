@@ -35,6 +35,7 @@ _PROGRAMS = {
     "node-redis": "node tests/compat/apps/workers/for_node.js node-redis",
     "bullmq": "node tests/compat/apps/workers/for_node.js bullmq",
     "celery": "python -m tests.compat.apps.workers.for_celery",
+    "huey": "python -m tests.compat.apps.workers.for_huey",
     "rq": "python -m tests.compat.apps.workers.for_rq",
     "sidekiq": "ruby tests/compat/apps/workers/for_sidekiq.rb",
     "laravel": "python -m tests.compat.apps.workers.like_laravel",
@@ -42,9 +43,11 @@ _PROGRAMS = {
 #: The other libraries have no worker program. Their action for it is `work`.
 _WORKERS = {
     "celery": "python -m celery --quiet --app tests.compat.apps.workers.for_celery worker --concurrency 2",
+    "huey": "python -m huey.bin.huey_consumer tests.compat.apps.workers.for_huey.huey --quiet",
     "sidekiq": "sidekiq --require ./tests/compat/apps/workers/for_sidekiq.rb",
 }
-LIBRARIES = tuple(_PROGRAMS)
+#: The libraries whose programs also work through Sentinel.
+LIBRARIES = tuple(name for name in _PROGRAMS if name != "huey")
 
 
 class Application:

@@ -1,17 +1,22 @@
-"""Job queues with their own worker programs: each job runs once, and its result reaches the caller."""
+"""Job queues with real workers: workers take turns, each job runs once, and its result arrives."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
 
 import arq
 import pytest
 import rq
 from redis import Redis
 
+from tests.compat.apps.application import Application, ask
+from tests.compat.apps.servers import load_balancer
 from tests.compat.apps.trial import Trial
 from tests.compat.apps.workers import double
+from tests.support.cluster import Cluster
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 WORKERS = 2
@@ -106,3 +111,53 @@ def test_sidekiq(trial: Trial) -> None:
     trial.run_producers(lambda: trial.start_producer("sidekiq"))
     wait_until(lambda: len(trial.jobs_done()) >= len(trial.acknowledged), "the last job")
     trial.check_once(trial.jobs_done())
+
+
+@pytest.mark.parametrize(
+    "library",
+    [
+        "celery",
+        "huey",
+        "rq",
+        pytest.param("bullmq", marks=pytest.mark.needs_tool("node")),
+        pytest.param("sidekiq", marks=pytest.mark.needs_tool("sidekiq")),
+    ],
+)
+def test_idle_workers_on_all_nodes_share_the_jobs(cluster: Cluster, tmp_path: Path, library: str) -> None:
+    """Each node has one worker, which must get at least half of an equal share.
+
+    A job is sent only while all workers wait. Otherwise, a busy worker would leave jobs to the others even if
+    the server always preferred it. Dramatiq and arq are missing because they poll instead of blocking.
+    """
+    jobs_count = 60
+
+    def all_nodes_have_waiters() -> bool:
+        return all(int(node.fields("INFO", "clients").get("blocked_clients", 0)) for node in cluster.nodes)
+
+    with load_balancer(cluster.nodes) as port, ExitStack() as stack:
+        producer = stack.enter_context(Application(tmp_path, port=port)).start_producer(library)
+        workers = []
+        for node in [cluster.wait_for_leader(), *cluster.followers()]:
+            worker = stack.enter_context(Application(node.directory, port=node.standalone_port))
+            # With ten threads each, Sidekiq's pops time out before their turn, which skews the shares.
+            worker.environment["RAILS_MAX_THREADS"] = "1"
+            worker.start_worker(library)
+            workers.append(worker)
+
+        def jobs_done() -> list[int]:
+            return sorted(number for worker in workers for number in worker.jobs_done())
+
+        for number in range(jobs_count):
+            cluster.wait_for(all_nodes_have_waiters, "all workers wait for a job")
+            assert ask(producer, number) == "ok"
+            cluster.wait_for(lambda number=number: number in jobs_done(), f"job {number}")
+
+    assert jobs_done() == list(range(jobs_count))
+    shares = [len(worker.jobs_done()) for worker in workers]
+    print(f"jobs per worker, the leader's first: {shares}")
+    if library == "bullmq":
+        # Each job wakes two workers: the first takes the job, and the second finds nothing. The worker with
+        # the lowest latency blocks again before the one that took the job, so it is second again for the next
+        # job. That is the leader's worker here. Redis also starves a worker that is nearer than the others.
+        del shares[0]
+    assert min(shares) >= jobs_count / len(workers) / 2
