@@ -136,6 +136,48 @@ def test_a_consumer_that_has_left_delays_nobody(leave: Callable[[Client], None])
     assert stand_ins_count(cluster[1]) == 0
 
 
+def test_a_new_stream_consumer_does_not_take_the_entry_of_a_called_one() -> None:
+    """Unlike BLPOP, XREADGROUP begins with a write, which also creates the consumer."""
+    cluster = three_nodes()
+    cluster[1].ask("XGROUP CREATE s g $ MKSTREAM")
+    clients = queue_up(cluster, [2], "XREADGROUP GROUP g old BLOCK 0 STREAMS s >")
+    clients.append(cluster[1].connect_standalone())
+    clients[1].ask("XADD s * f v", "XREADGROUP GROUP g new BLOCK 0 STREAMS s >")
+    assert not clients[1].owes_nothing
+    assert served(clients) == [0]
+    assert [each[1] for each in cluster[1].ask("XINFO CONSUMERS s g")[0]] == [b"new", b"old"]
+
+
+@pytest.mark.parametrize(
+    ("request_", "reply"),
+    [
+        ("STREAMS s 0", b"*1\r\n*2\r\n$1\r\ns\r\n*0\r\n"),
+        ("STREAMS s none > >", b"-NOGROUP"),
+        ("STREAMS s $", b"-ERR"),
+    ],
+)
+def test_a_stream_read_that_cannot_block_does_not_queue_up(request_: str, reply: bytes) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("XGROUP CREATE s g $ MKSTREAM")
+    queue_up(cluster, [2], "XREADGROUP GROUP g old BLOCK 0 STREAMS s >")
+    client = cluster[1].connect_standalone()
+    client.send(f"XREADGROUP GROUP g new BLOCK 0 {request_}")
+    cluster.settle()
+    assert client.take().startswith(reply)
+
+
+def test_stream_consumers_with_a_backlog_need_one_write_per_job() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("XGROUP CREATE s g $ MKSTREAM")
+    request = "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >"
+    queue_up(cluster, [2], request)
+    hang_disk(cluster[2])
+    cluster[1].ask(*["XADD s * f v"] * 2)
+    commands_count = cluster[1].group.applier.commands_count
+    assert cluster[1].connect_standalone().ask(request)
+    assert cluster[1].group.applier.commands_count == commands_count + 1
+
+
 def test_a_consumer_that_finds_an_element_is_not_reported() -> None:
     cluster = three_nodes()
     cluster[1].ask("RPUSH q a")
