@@ -62,7 +62,7 @@ metrics:
 backup:
   # The archive URL, such as s3://bucket/prod. Creates the `backup` user and runs the backup agent.
   url: ""
-  # Backup retention period.
+  # Backup retention period. Leave empty to keep all backups, for example in a bucket that forbids deletes.
   retention: 14d
   # The age public keys to encrypt backups with, such as [age1...].
   encryptTo: []

@@ -261,17 +261,26 @@ async def test_an_idle_window_can_be_restored(world: World) -> None:
 
 @pytest.mark.slow
 @scenario
-async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_store_that_forbids_deletes_works_but_is_reported(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(_store: stores.Directory, _names: Sequence[str]) -> None:
         raise AccessDenied("deletes are forbidden")
 
+    delete = stores.Directory.delete
     monkeypatch.setattr(stores.Directory, "delete", refuse)
-    agent = await backed_up(world, "--snapshot-every=4s", "--retention=1s")
-    await agent.write("new")
-    assert world.logged(text="failed to delete old backups")
+    (node,) = await world.bootstrap("a")
+    agent = Agent(world, node, "--snapshot-every=4s", "--retention=1s")
+    for value in "first", "old", "new":
+        await node.call("SET", "key", value)
+        await asyncio.sleep(6)
+    assert await world.until(agent.failure) == "retention is not enforced: deletes are forbidden"
+    assert agent.ready_file.exists()
     assert len(agent.objects("*/timelines/*")) == 1
     await world.cli("backup", agent.archive, "--retention=1s", node=agent.node)
-    assert await restored_value(world) == b"new"
+    monkeypatch.setattr(stores.Directory, "delete", delete)
+    await agent.write("newest")  # waits until the failure is gone
+    assert await restored_value(world) == b"newest"
 
 
 @pytest.mark.slow

@@ -42,7 +42,9 @@ spec:
             - backup
             - {{ quote .Values.backup.url }}
             - --follow
-            - --retention={{ .Values.backup.retention }}
+            {{- with .Values.backup.retention }}
+            - --retention={{ . }}
+            {{- end }}
             - --user=backup
             - --ready-file=/tmp/ready
             {{- range include "raftkv.members" (list . 1) | splitList "," }}
