@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY, RaftStatus
@@ -15,6 +15,8 @@ if TYPE_CHECKING:  # msgspec would slow down the start of every command-line too
 
 #: A wall clock that differs from the majority's by more than this is reported as clock skew.
 SKEW_MS_MAX: Final = 1000
+
+SafeguardFault = Literal["", "row mismatch", "not compared", "not scrubbed"]
 
 
 class ErrorCode(StrEnum):
@@ -251,6 +253,8 @@ class NodeStatus:
     plain_links_count: int = 0
     #: How far cluster time is ahead of a majority of the wall clocks. 0 if this node is not the leader.
     time_lead_ms: int = 0
+    #: Why this node's data is not being checked or repaired in the background. "" if it is.
+    safeguard_fault: SafeguardFault = ""
     #: Progress and results of the consistency check.
     comparison: Comparison = field(kw_only=True)
 

@@ -11,13 +11,15 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
+from raftkv.engine.status import SafeguardFault
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop, catching
 
 log = logging.getLogger(__name__)
 
-#: The pause after a file is this many times as long as its check.
+#: The pause after a file is this many times as long as its check, but not longer than between two passes.
+#: Otherwise, a process that was frozen during a check would pause for days.
 _PAUSE_FACTOR: Final = 100
 #: Time before the first pass over all files, and between two passes.
 _FIRST_PASS_NS: Final = 60_000_000_000
@@ -38,6 +40,14 @@ class Scrubber:
         self._began_ns: int | None = None
         #: True during a pass without pauses.
         self._is_urgent = False
+        #: True if a check of this pass has failed, and the number of consecutive earlier passes like that.
+        self._has_failed = False
+        self._failed_passes_count = 0
+
+    @property
+    def fault(self) -> SafeguardFault:
+        """The fault to report if the last two passes could not check all files. "" otherwise."""
+        return "not scrubbed" if self._failed_passes_count >= 2 else ""
 
     def on_tick(self) -> None:
         """Start verifying the next file on the worker thread, if a check is due. Raises StorageFailure."""
@@ -58,9 +68,12 @@ class Scrubber:
         assert self._began_ns is not None, "no check was running"
         if failure is not None:
             log.warning("state verification failed: %s", failure)
+            self._has_failed = True
         now_ns = self._clock.now_ns()
-        self._due_ns = now_ns + _PAUSE_FACTOR * (now_ns - self._began_ns)
+        self._due_ns = now_ns + min(_PAUSE_FACTOR * (now_ns - self._began_ns), _NEXT_PASS_NS)
         self._began_ns = None
         if not self._checks:
             self._due_ns += _NEXT_PASS_NS
             self._is_urgent = False
+            self._failed_passes_count = self._failed_passes_count + 1 if self._has_failed else 0
+            self._has_failed = False

@@ -17,6 +17,7 @@ thresholds. To prevent flapping, a pressure level clears only a quarter of the f
 Log retention must not cause writes to be rejected. Retained entries may take half of the space that would
 otherwise be free above `free_bytes_min`, so they are dropped gradually as the disk fills up. If free space
 drops suddenly, they count as available for compaction, which waits until their space is reclaimed.
+So do the old files that the view of the consistency check pins: it is released once a compaction must wait.
 
 A single large write could cross all of these thresholds, so its size is limited to what fits above FULL.
 
@@ -75,6 +76,8 @@ class DiskUsage:
     compaction_bytes: int = 0
     #: The size of the log. Flushing it writes the latest entries a second time.
     log_bytes: int = 0
+    #: The size of the old state files that views keep on disk.
+    pinned_bytes: int = 0
     #: True if the state cannot accept writes, because it was dropped to free up space for a snapshot.
     is_dropped: bool = False
 
@@ -97,6 +100,7 @@ def node_disk_usage(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore
     usage.unflushed_bytes = kv_store.unflushed_bytes()
     usage.compaction_bytes = max(0, kv_store.compaction_bytes() + usage.unflushed_bytes - returning_bytes)
     usage.log_bytes = log_store.size_bytes()
+    usage.pinned_bytes = kv_store.pinned_bytes()
     usage.is_dropped = kv_store.corruption == STATE_DROPPED
     return usage
 
@@ -142,6 +146,8 @@ class DiskSpace:
         self.entry_bytes_max = sys.maxsize
         #: The space that is left until the disk is exhausted.
         self._spare_bytes = 0
+        #: The maximum size of the log retained for followers and backups.
+        self.retention_bytes_max = 0
         self.sample()
 
     @property
@@ -163,11 +169,6 @@ class DiskSpace:
     def has_compaction_space(self) -> bool:
         """True if there is enough space for state compactions. RocksDB does not check this itself."""
         return not self.is_low and self.free_bytes >= self.free_bytes_min
-
-    @property
-    def retention_bytes_max(self) -> int:
-        """The maximum size of the log retained for followers and backups."""
-        return self.free_bytes - self.free_bytes_min if self.has_compaction_space else 0
 
     def charge(self, entry_bytes: int) -> None:
         """Deduct new log entries from the estimated free space, without waiting for the next measurement."""
@@ -207,7 +208,7 @@ class DiskSpace:
         self._spare_bytes = usage.free_bytes - exhausted_bytes
         # The latest entries cannot be dropped before they are flushed, and may be stored twice.
         retained_bytes = max(0, usage.log_bytes - 2 * self._settings.config.flush_bytes_max)
-        low_bytes = self.free_bytes_min - min(retained_bytes, usage.compaction_bytes)
+        low_bytes = self.free_bytes_min - min(retained_bytes + usage.pinned_bytes, usage.compaction_bytes)
         is_blocked = usage.is_dropped or next_entry_bytes > self.entry_bytes_max
         if is_blocked or usage.free_bytes < full_bytes + margin_bytes * self.is_full:
             self.disk_pressure = DiskPressure.FULL
@@ -215,6 +216,8 @@ class DiskSpace:
             self.disk_pressure = DiskPressure.LOW
         else:
             self.disk_pressure = DiskPressure.NONE
+        unneeded_bytes = usage.free_bytes + usage.pinned_bytes - self.free_bytes_min
+        self.retention_bytes_max = 0 if self.is_low else max(0, unneeded_bytes)
 
 
 @dataclass(slots=True)

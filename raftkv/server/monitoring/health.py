@@ -29,6 +29,11 @@ DISK_TEXTS: Final[Mapping[str | None, str]] = {
     "stalled": "has a stalled disk",
     "slow": "has a much slower disk than the other nodes",
 }
+_SAFEGUARD_TEXTS: Final[Mapping[str | None, str]] = {
+    "row mismatch": "has a row that differs from the leader's, and no consistency check has resolved it yet",
+    "not compared": "is not covered by the consistency check; check its free disk space and CPU",
+    "not scrubbed": "cannot verify its data files; see its log",
+}
 REFUSAL_LABELS: Final = {"maxclients": "at maxclients", "password": "auth failed", "loading": "loading"}
 #: Replication lag above this many entries is a problem if it keeps the node from serving requests.
 _LAG_MAX: Final = 1000
@@ -46,7 +51,7 @@ _COPIED_FIELDS: Final = (
         "memory_bytes",
         "clients_count",
     ),
-    *("is_current", "is_commit_stalled"),
+    *("is_current", "is_commit_stalled", "safeguard_fault"),
 )
 
 
@@ -98,6 +103,7 @@ class NodeSummary:
     release: str | None = None
     is_secret_optional: bool | None = None
     plaintext_links: int | None = None
+    safeguard_fault: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,6 +377,8 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
         faults.append(("CORRUPT", text))
     elif node.is_inconsistent:
         faults.append(("INCONSISTENT", "has data that is inconsistent with the majority"))
+    elif node.safeguard_fault and node.safeguard_fault in _SAFEGUARD_TEXTS:
+        faults.append((node.safeguard_fault, _SAFEGUARD_TEXTS[node.safeguard_fault]))
     if node.is_partitioned:
         faults.append(("partitioned", "is disconnected from the leader"))
     elif node.is_commit_stalled:

@@ -114,6 +114,8 @@ class NodeReport(Struct):
     backup_failure: str | None = None
     #: True if a backup agent has reported to this node recently.
     has_backup_agent: bool = False
+    #: See `NodeStatus`.
+    safeguard_fault: str | None = None
 
     @property
     def myself(self) -> MemberReport:

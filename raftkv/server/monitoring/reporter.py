@@ -109,6 +109,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
         backup_lag_ms=probe.backup_lag_ms(),
         backup_failure=probe.engine.retention.holds.failure,
         has_backup_agent=probe.engine.retention.holds.has_agent(),
+        safeguard_fault=status.safeguard_fault or None,
     )
 
 

@@ -17,6 +17,21 @@ _NODES = "simulation/nodes/test_comparison.py"
 
 MUTANTS = (
     Mutant(
+        "check_needs_twice_the_space_of_a_compaction",
+        edited(
+            CorruptionCheck.on_tick,
+            "not self._disks.space.has_compaction_space",
+            "self._disks.space.free_bytes < 2 * self._disks.space.free_bytes_min",
+        ),
+        killed_by="simulation/nodes/test_full_disks.py"
+        "::test_a_wrong_row_is_repaired_on_disks_of_the_recommended_size",
+    ),
+    Mutant(
+        "any_pass_resolves_a_row_mismatch",
+        edited(CorruptionCheck._take, " and self._node_id in state.verified", ""),
+        killed_by=f"{_UNIT}::test_a_row_mismatch_is_reported_until_a_pass_verifies_the_node",
+    ),
+    Mutant(
         "one_mismatch_starts_a_resync",
         edited(CorruptionCheck._after_range, "return self._new_pass(state)", "pass"),
         killed_by=f"{_NODES}::test_a_wrong_diagnosis_resyncs_nothing",

@@ -17,6 +17,7 @@ from raftkv.engine.storage.state.corruption import SUSPECT_FILE
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.steps import corrupt_value
 from tests.simulation.nodes.world import World, scenario
 from tests.support.wire import error_prefix
 from tests.unit.engine.storage.states import flip_bit, largest_table
@@ -258,3 +259,40 @@ async def test_a_corrupt_state_is_deleted_for_a_snapshot(world: World) -> None:
     victim.engine.disks.kv_store.request_verification()
     await world.until(lambda: world.logged("state_resynced"))
     assert world.logged("state_dropped", on=victim)
+
+
+async def with_wrong_row(world: World, free_mb: int) -> tuple[Machine, Machine]:
+    """Return a leader with 8 MB of data, and a follower that has this much space and knows of a wrong row."""
+    leader, victim, other = group = await bootstrap(world)
+    await leader.call("SET", "k", b"good".center(1000))
+    await store(world, leader, 8)
+    await world.compact(group)
+    await world.until(lambda: all(each.disk.used_bytes("data/log") < MB for each in group))
+    await leave_free([leader, other], 30)
+    await leave_free([victim], free_mb)
+    corrupt_value(victim)
+    victim.server.executor._cache.clear()
+    assert await leader.call("EXPIRE", "k", 100_000) == 1
+    await world.until(lambda: world.logged("row_mismatch", on=victim))
+    return leader, victim
+
+
+@scenario
+async def test_a_wrong_row_is_repaired_on_disks_of_the_recommended_size(world: World) -> None:
+    """The sizing guide's twice the minimum plus three times the data leave 32 MB free."""
+    _, victim = await with_wrong_row(world, 30)
+    await world.until(lambda: world.logged("state_resynced", on=victim))
+    assert (await world.until(lambda: victim.call("GET", "k"))).strip() == b"good"
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_wrong_row_shows_in_the_status_until_there_is_space_to_repair_it(world: World) -> None:
+    leader, victim = await with_wrong_row(world, 12)
+    await asyncio.sleep(10)
+    status = await world.status(leader)
+    assert f"node {victim.id} has a row that differs from the leader's" in str(status.problems)
+    assert b"\nraftkv_health 1\n" in render_metrics(leader.server.probe, status)
+    victim.disk.heal()
+    await world.until_healthy(list(world.machines.values()), seconds=180)
+    assert (await victim.call("GET", "k")).strip() == b"good"

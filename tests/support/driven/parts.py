@@ -92,10 +92,9 @@ class DrivenLoop:
     def start_worker(self, name: str) -> DrivenLoop | DrivenLoads:
         return self.loads if name == "load" else self
 
-    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
+    def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None] = lambda _: None) -> None:
         """Run the job (see `Worker`)."""
-        job()
-        on_done(None)
+        on_done(job())
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._soon.append(callback)

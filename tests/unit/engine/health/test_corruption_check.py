@@ -17,6 +17,8 @@ from raftkv.server.core.keyspace import layout
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.driven.cluster import Cluster, three_nodes
 
+LOW_DISK = DiskUsage(free_bytes=200 << 20, disk_bytes=200 << 30)
+
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
@@ -182,13 +184,78 @@ def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
     """A view keeps deleted files on the disk, which must not cause rejected writes."""
     next_pass(cluster)
     plenty = cluster[2].disk_usage
-    cluster[2].disk_usage = cluster[3].disk_usage = DiskUsage(free_bytes=300 << 20, disk_bytes=200 << 30)
+    cluster[2].disk_usage = cluster[3].disk_usage = LOW_DISK
     until_range(cluster, 0)
     cluster.run(2500)
     assert inspect.getgeneratorstate(cluster[2].executor.digest_to_compare.steps) == inspect.GEN_CLOSED
     assert (state(cluster).ranges_count, state(cluster).differing) == (0, set())
     cluster[3].disk_usage = plenty
     assert next_pass(cluster).verified == {1, 3}
+
+
+def faults(cluster: Cluster) -> list[str]:
+    return [node.engine.status().safeguard_fault for node in cluster.nodes.values()]
+
+
+def test_a_node_that_can_compact_is_compared(cluster: Cluster) -> None:
+    for node in cluster.nodes.values():
+        node.disk_usage = DiskUsage((256 + 1000) << 20, 200 << 30, compaction_bytes=1000 << 20)
+    assert next_pass(cluster).verified == {1, 2, 3}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["low disk", "slow"])
+def test_a_node_that_two_passes_have_skipped_is_reported_until_it_is_verified(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    with monkeypatch.context() as patch:
+        if cause == "slow":
+            patch.setattr(cluster[3].engine.corruption_check, "_compute_step", lambda *_: None)
+        else:
+            patch.setattr(cluster[3], "disk_usage", LOW_DISK)
+        next_pass(cluster)
+        assert faults(cluster) == ["", "", ""]
+        next_pass(cluster)
+        cluster.run(20)
+        assert faults(cluster) == ["", "", "not compared"]
+    cluster.run_until(lambda: faults(cluster) == ["", "", ""], 20_000)
+    assert state(cluster).verified == {1, 2, 3}
+
+
+@pytest.mark.slow
+def test_a_node_that_was_down_is_not_reported_as_skipped(cluster: Cluster) -> None:
+    cluster.isolate(3)
+    for _ in range(3):
+        assert next_pass(cluster).verified == {1, 2}
+    assert not state(cluster).skips_counts
+
+
+@pytest.mark.slow
+def test_a_pass_that_is_stuck_on_all_nodes_is_reported_until_it_advances(cluster: Cluster) -> None:
+    plenty = cluster[1].disk_usage
+    for node in cluster.nodes.values():
+        node.disk_usage = LOW_DISK
+    cluster.run_until(lambda: faults(cluster) == ["not compared"] * 3, 30_000)
+    for node in cluster.nodes.values():
+        node.disk_usage = plenty
+    cluster.run_until(lambda: faults(cluster) == ["", "", ""])
+    assert next_pass(cluster).verified == {1, 2, 3}
+
+
+@pytest.mark.slow
+def test_a_row_mismatch_is_reported_until_a_pass_verifies_the_node(cluster: Cluster) -> None:
+    """Here the row was right after all, but the first passes have to skip the node."""
+    plenty = cluster[3].disk_usage
+    cluster[3].disk_usage = LOW_DISK
+    next_pass(cluster)
+    mismatches = [b"row"]
+    cluster[3].executor.take_mismatch = lambda: mismatches.pop() if mismatches else None
+    assert next_pass(cluster).verified == {1, 2}
+    cluster.run(20)
+    assert faults(cluster) == ["", "", "row mismatch"]
+    cluster[3].disk_usage = plenty
+    cluster.run_until(lambda: faults(cluster) == ["", "", ""])
+    assert state(cluster).verified == {1, 2, 3}
 
 
 def test_a_digest_takes_one_percent_of_the_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+import raftkv
 from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
@@ -121,3 +123,54 @@ def test_retained_log_counts_as_space_for_a_compaction_but_not_for_the_floor(
     assert disk.is_low is is_low
     assert disk.retention_bytes_max == retention_mb * MB
     assert disk.has_compaction_space is (retention_mb > 0)
+
+
+def test_a_view_delays_compactions_but_costs_neither_writes_nor_retained_log() -> None:
+    """The consistency check releases its view as soon as there is no space to compact."""
+    disk, usage = space(1500)
+    usage.compaction_bytes = 1000 * MB
+    disk.sample()
+    retention_bytes_max = disk.retention_bytes_max
+    usage.free_bytes -= 1000 * MB
+    usage.pinned_bytes = 1000 * MB
+    disk.sample()
+    assert (disk.has_compaction_space, disk.is_low) == (False, False)
+    assert disk.retention_bytes_max == retention_bytes_max
+
+
+def test_the_files_that_a_view_pins_are_measured(tmp_path: Path) -> None:
+    with closing(KvStore(tmp_path, create=True)) as store:
+        fill(store, 1)
+        size_bytes = store.table_bytes()
+        scan = store.scan(b"", None)
+        fill(store, 2)
+        store.compact(keep_free_bytes=0)
+        assert store.pinned_bytes() == size_bytes
+        del scan
+        assert store.pinned_bytes() == 0
+
+
+def chart_volume_mb() -> int:
+    values = Path(raftkv.__file__).parents[1] / "ops/helm/raftkv/values.yaml"
+    return int(re.findall(r"^  size: (\d+)Gi$", values.read_text(), re.MULTILINE)[0]) * 1024
+
+
+@pytest.mark.parametrize(
+    ("data_mb", "disk_mb"),
+    [
+        *[(size, 500 + 3 * size) for size in (0, 30, 150, 500, 1000, 3200, 100_000)],
+        *[(size, chart_volume_mb()) for size in (0, 3200, 4500)],
+    ],
+)
+def test_a_disk_of_the_recommended_size_pauses_no_safeguard(data_mb: int, disk_mb: int) -> None:
+    """Compactions and the consistency check need more space than scrubbing, snapshots and backups."""
+    config = EngineConfig()
+    unflushed_bytes = config.flush_bytes_max
+    # The log has its tail, and holds the unflushed entries twice.
+    log_bytes = config.log_tail_bytes + 2 * unflushed_bytes
+    reserve_bytes = min(64, disk_mb // 8) * MB
+    free_bytes = (disk_mb - data_mb) * MB - log_bytes - reserve_bytes
+    usage = DiskUsage(free_bytes, disk_mb * MB, unflushed_bytes, data_mb * MB + unflushed_bytes, log_bytes)
+    disk = DiskSpace(lambda: usage, RuntimeSettings(config))
+    assert disk.has_compaction_space
+    assert disk.retention_bytes_max >= config.log_tail_bytes
