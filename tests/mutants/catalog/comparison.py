@@ -20,8 +20,8 @@ MUTANTS = (
         "check_needs_twice_the_space_of_a_compaction",
         edited(
             CorruptionCheck.on_tick,
-            "not self._disks.space.has_compaction_space",
-            "self._disks.space.free_bytes < 2 * self._disks.space.free_bytes_min",
+            "space.is_low",
+            "space.free_bytes < 2 * space.free_bytes_min",
         ),
         killed_by="simulation/nodes/test_full_disks.py"
         "::test_a_wrong_row_is_repaired_on_disks_of_the_recommended_size",

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.engine import digests
 from raftkv.engine.digests import Comparison
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.health import corruption_check
 from raftkv.engine.storage.errors import StateCorrupted
 from raftkv.engine.storage.space import DiskUsage
@@ -201,6 +202,16 @@ def test_a_node_that_can_compact_is_compared(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         node.disk_usage = DiskUsage((256 + 1000) << 20, 200 << 30, compaction_bytes=1000 << 20)
     assert next_pass(cluster).verified == {1, 2, 3}
+
+
+def test_a_range_is_finished_without_pauses_if_its_view_delays_a_compaction(cluster: Cluster) -> None:
+    for node in cluster.nodes.values():
+        node.disk_usage = DiskUsage(
+            500 << 20, 200 << 30, compaction_bytes=1000 << 20, pinned_bytes=1000 << 20
+        )
+        node.engine.corruption_check._resume_ns = NEVER_NS
+    cluster.run_until(lambda: state(cluster).ranges_count)
+    assert state(cluster).matching == {1, 2, 3}
 
 
 @pytest.mark.slow

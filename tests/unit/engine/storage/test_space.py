@@ -126,7 +126,7 @@ def test_retained_log_counts_as_space_for_a_compaction_but_not_for_the_floor(
 
 
 def test_a_view_delays_compactions_but_costs_neither_writes_nor_retained_log() -> None:
-    """The consistency check releases its view as soon as there is no space to compact."""
+    """The consistency check then finishes its range without pauses, and releases the view."""
     disk, usage = space(1500)
     usage.compaction_bytes = 1000 * MB
     disk.sample()
