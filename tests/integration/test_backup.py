@@ -164,7 +164,7 @@ def test_second_backup_waits_for_the_first(filled: Cluster) -> None:
     wire, other = Wire(node.port), Wire(node.port)
     backup_id, manifest, _, node_id = wire.call("RAFT", "BACKUP", "BEGIN")
     assert node_id == node.node_id
-    assert (node.data_dir / "snapshots").is_dir()
+    assert (node.data_dir / "snapshots.raftkv").is_dir()
     assert "another backup is in progress" in str(other.call("RAFT", "BACKUP", "BEGIN"))
     assert "no such backup" in str(other.call("RAFT", "BACKUP", "READ", "x", "CURRENT", 0, 1))
     assert other.call("RAFT", "BACKUP", "READ", backup_id, "CURRENT", 0, 8) == b"MANIFEST"
@@ -173,7 +173,7 @@ def test_second_backup_waits_for_the_first(filled: Cluster) -> None:
     )
     assert other.call("RAFT", "BACKUP", "END", backup_id) == b"OK"
     assert "no such backup" in str(other.call("RAFT", "BACKUP", "END", backup_id))
-    wait_until(lambda: not any((node.data_dir / "snapshots").iterdir()) or None, "no snapshot")
+    wait_until(lambda: not any((node.data_dir / "snapshots.raftkv").iterdir()) or None, "no snapshot")
     assert manifest
     wire.close()
     other.close()

@@ -6,10 +6,10 @@ does after a crash in each step:
 
     1. save the new identity as NEXT_IDENTITY            requests another id if the file is missing
     2. move the files into replaced.new/                 moves the remaining files
-    3. rename that directory to replaced-<nonce>/        repeats the step, or finds the directory
+    3. rename it to replaced-<nonce>.raftkv/             repeats the step, or finds the directory
     4. create an empty log and state                     creates what is missing
     5. rename NEXT_IDENTITY to IDENTITY                  repeats the step, or starts normally
-    6. delete replaced-<nonce>/ after promotion          deletes the remaining files
+    6. delete that directory after promotion             deletes the remaining files
 
 Each step is durable before the next one starts. The node uses its new id only after step 5, so the old id
 never runs with an empty log, and the new id never runs with old files.
@@ -35,11 +35,11 @@ _NONCE_DIGITS: Final = 8
 def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[Path], bool]) -> None:
     """Move the files `names`, which belong to the node's former id, into a subdirectory of `path`.
 
-    The subdirectory is `replaced-<nonce>` if `may_delete(subdirectory)` is True, otherwise `kept-<nonce>`.
+    It is named `replaced-<nonce>.raftkv` if `may_delete(subdirectory)` is True, otherwise `kept-<nonce>`.
     `nonce` is the data directory's new random id. `path` must be locked. Idempotent. Raises OSError.
     """
     suffix = nonce.hex()[:_NONCE_DIGITS]
-    replaced = path / f"replaced-{suffix}"
+    replaced = path / f"replaced-{suffix}.raftkv"
     kept = path / f"kept-{suffix}"
     if not (replaced.exists() or kept.exists()):
         moving = path / _MOVING
@@ -58,21 +58,21 @@ def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[
 
 
 def replaced_in(path: Path) -> list[Path]:
-    """Return the `replaced-<nonce>/` subdirectories, which hold deletable data from the node's former ids."""
-    return sorted(path.glob("replaced-" + "[0-9a-f]" * _NONCE_DIGITS))
+    """Return the subdirectories that hold deletable data from the node's former ids."""
+    return sorted(path.glob("replaced-" + "[0-9a-f]" * _NONCE_DIGITS + ".raftkv"))
 
 
 def keep_replaced(path: Path) -> None:
-    """Durably rename each `replaced-<nonce>/` to `kept-<nonce>/`, which is never deleted. Raises OSError.
+    """Durably rename the deletable data of former ids to `kept-<nonce>/`, which is permanent. Raises OSError.
 
     Call this before the node changes clusters. Becoming a voter there does not prove that it has that data.
     """
     for directory in replaced_in(path):
-        os.rename(directory, path / directory.name.replace("replaced", "kept"))
+        os.rename(directory, path / directory.stem.replace("replaced", "kept"))
         sync_directory(path)
 
 
 def remove_replaced(path: Path) -> None:
-    """Delete the data from the node's former ids, in `path/replaced-<nonce>/`. Blocks. Raises OSError."""
+    """Delete the data from the node's former ids, except for `kept-<nonce>/`. Blocks. Raises OSError."""
     for directory in replaced_in(path):
         remove_tree(directory)

@@ -68,8 +68,16 @@ def names_in(directory: Path) -> list[str]:
 def assert_is_installed(directory: Path) -> None:
     """Assert that only the new state exists."""
     assert check(directory) == NEW
-    assert names_in(directory) == ["FORMAT", "IDENTITY", "LOCK", "STATE", "incoming", "log", "state-1"]
-    assert names_in(directory / "incoming") == []
+    assert names_in(directory) == [
+        "FORMAT",
+        "IDENTITY",
+        "LOCK",
+        "STATE",
+        "incoming.raftkv",
+        "log",
+        "state-1.raftkv",
+    ]
+    assert names_in(directory / "incoming.raftkv") == []
 
 
 @pytest.mark.parametrize(("cluster_version", "is_known"), [(b"\0\x020.2.0", True), (b"\0\x639.9.9", False)])
@@ -161,9 +169,9 @@ def test_received_files_survive_a_crash_before_the_pointer(
         patch.setattr("raftkv.engine.storage.state.installs.save_pointer", lambda *_: crash())
         with pytest.raises(_Crash):
             live(node, leader)
-    assert "state-1" in names_in(node)
+    assert "state-1.raftkv" in names_in(node)
     data_dir = DataDir.open(node, 1)
-    assert "state-1" not in names_in(node)
+    assert "state-1.raftkv" not in names_in(node)
     assert IncomingSnapshot(data_dir.incoming_path, snapshot_of(leader).manifest).missing_bytes == 0
     data_dir.close()
 
@@ -218,10 +226,10 @@ def test_a_second_install_replaces_the_first(node: Path, leader: Path) -> None:
     send(snapshot, incoming)
     assert incoming.finish() == []
     data_dir.install_state(incoming)
-    assert data_dir.state_path.resolve() == node / "state-2"
-    assert {"state-1", "state-2"} <= set(names_in(node))
+    assert data_dir.state_path.resolve() == node / "state-2.raftkv"
+    assert {"state-1.raftkv", "state-2.raftkv"} <= set(names_in(node))
     data_dir.remove_old_states()
-    assert "state-1" not in names_in(node)
+    assert "state-1.raftkv" not in names_in(node)
     data_dir.close()
     assert check(node) == NEW
 
@@ -231,7 +239,7 @@ def test_a_lost_pointer_is_rejected_and_nothing_deleted(node: Path, leader: Path
     live(node, leader)
     (node / "STATE").unlink()
     before = sorted(str(path) for path in node.rglob("*"))
-    with pytest.raises(DataDirRefused, match="contains state-1/, which is newer than state/"):
+    with pytest.raises(DataDirRefused, match=r"contains state-1\.raftkv/, which is newer than state/"):
         DataDir.open(node, 1)
     assert sorted(str(path) for path in node.rglob("*")) == before
 
@@ -239,9 +247,9 @@ def test_a_lost_pointer_is_rejected_and_nothing_deleted(node: Path, leader: Path
 def test_a_lost_state_is_not_replaced_by_an_older_one(node: Path, leader: Path) -> None:
     """STATE names the current state. Other files are kept for inspection."""
     live(node, leader)
-    (node / "state-1").rename(node / "state")
+    (node / "state-1.raftkv").rename(node / "state")
     data_dir = DataDir.open(node, 1)
-    assert data_dir.state_path.resolve() == node / "state-1"
+    assert data_dir.state_path.resolve() == node / "state-1.raftkv"
     assert "state" in names_in(node)
     data_dir.close()
 
@@ -249,16 +257,16 @@ def test_a_lost_state_is_not_replaced_by_an_older_one(node: Path, leader: Path) 
 def test_leftovers_of_another_process_are_removed_at_startup(node: Path, leader: Path) -> None:
     """Snapshots for other nodes, unusable received files, and a view of the log."""
     snapshot = snapshot_of(leader)
-    begun = IncomingSnapshot(node / "incoming", snapshot.manifest)
-    shutil.copytree(leader / "snapshots", node / "snapshots")
-    (node / "incoming" / "stray").write_bytes(b"")
-    (node / "incoming" / ("0" * 32)).mkdir()
-    wrong = Path(shutil.copytree(begun.path, node / "incoming" / ("1" * 32)))
+    begun = IncomingSnapshot(node / "incoming.raftkv", snapshot.manifest)
+    shutil.copytree(leader / "snapshots", node / "snapshots.raftkv")
+    (node / "incoming.raftkv" / "stray").write_bytes(b"")
+    (node / "incoming.raftkv" / ("0" * 32)).mkdir()
+    wrong = Path(shutil.copytree(begun.path, node / "incoming.raftkv" / ("1" * 32)))
     assert (wrong / "manifest").exists()
     (node / "0.raftkv-view").mkdir()
     DataDir.open(node, 1).close()
-    assert {"snapshots", "0.raftkv-view"}.isdisjoint(names_in(node))
-    assert names_in(node / "incoming") == [snapshot.manifest.snapshot_id.hex()]
+    assert {"snapshots.raftkv", "0.raftkv-view"}.isdisjoint(names_in(node))
+    assert names_in(node / "incoming.raftkv") == [snapshot.manifest.snapshot_id.hex()]
 
 
 @given(number=st.integers(1, 10**17), term=st.integers(1, 2**63), index=st.integers(1, 2**63))
@@ -267,10 +275,10 @@ def test_any_pointer_is_read_back(
 ) -> None:
     path = tmp_path_factory.mktemp("node")
     assert read_pointer(path) == StatePointer()
-    pointer = StatePointer(f"state-{number}", EntryId(term, index))
+    pointer = StatePointer(f"state-{number}.raftkv", EntryId(term, index))
     save_pointer(path, pointer)
     assert read_pointer(path) == pointer
-    assert pointer.next_directory() == f"state-{number + 1}"
+    assert pointer.next_directory() == f"state-{number + 1}.raftkv"
 
 
 @given(data=st.data())
@@ -279,7 +287,7 @@ def test_a_corrupt_pointer_is_rejected_or_unchanged(
 ) -> None:
     """After a bit flip or truncation, the result is the old value or the documented exception."""
     path = tmp_path_factory.mktemp("node")
-    pointer = StatePointer("state-3", EntryId(4, 500))
+    pointer = StatePointer("state-3.raftkv", EntryId(4, 500))
     save_pointer(path, pointer)
     content = bytearray((path / "STATE").read_bytes())
     position = data.draw(st.integers(0, len(content) - 1))
@@ -319,7 +327,16 @@ def test_a_malformed_pointer_is_rejected(tmp_path: Path, content: bytes) -> None
 
 def test_a_pointer_never_leads_out_of_the_directory(tmp_path: Path) -> None:
     """Also with a correct checksum."""
-    for directory in ("../x", "/tmp", "state-1/../..", "state", "state-0", "log", ""):
+    for directory in (
+        "../x",
+        "/tmp",
+        "state-1.raftkv/../..",
+        "state",
+        "state-0.raftkv",
+        "state-1",
+        "log",
+        "",
+    ):
         save_pointer(tmp_path, StatePointer(directory, EntryId(1, 1)))
         with pytest.raises(DataDirRefused):
             read_pointer(tmp_path)

@@ -1,10 +1,13 @@
-"""Bugs that let a process use a directory other than the one it locked."""
+"""Bugs that let a process use a directory other than the one it locked, or delete an operator's files."""
 
 from __future__ import annotations
+
+import re
 
 from raftkv.engine import node
 from raftkv.engine.node import Node
 from raftkv.engine.storage import directory, handle
+from raftkv.engine.storage.state import installs
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 
 _HANDLE = "unit/engine/storage/test_handle.py"
@@ -40,5 +43,11 @@ MUTANTS = (
         edited(directory._obstacles_to_restore, "names - _RESTORED", "()"),
         killed_by="unit/backup/test_restore.py::test_a_repeated_restore_deletes_only_its_own_files[data.old]",
         failure="DID NOT RAISE",
+    ),
+    Mutant(
+        "dated_copy_counts_as_a_state",
+        replaced(installs, "_INSTALLED", re.compile(r"state-([0-9]+)(\.raftkv)?")),
+        killed_by="unit/engine/storage/test_directory.py::test_directories_of_the_operator_are_left_alone",
+        failure="DataDirRefused",
     ),
 )

@@ -275,8 +275,8 @@ async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: 
         await world.until(lambda: victim.process is None)
     world.isolate(victim)
     victim.disk.heal()
-    (victim.data_dir / "state-1" / "SUSPECT").write_text("a read has failed")
-    (victim.data_dir / "state-1" / "VERIFIED").touch()  # so a placeholder would run for long
+    (victim.data_dir / "state-1.raftkv" / "SUSPECT").write_text("a read has failed")
+    (victim.data_dir / "state-1.raftkv" / "VERIFIED").touch()  # so a placeholder would run for long
     victim.start()
     await world.until(lambda: victim.server)
     assert victim.membership == leader.membership

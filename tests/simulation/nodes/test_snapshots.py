@@ -46,7 +46,9 @@ async def test_a_transfer_survives_crashes_of_either_end(world: World) -> None:
     leader, _, absent = group = await leave_one_behind(world)
     absent.start()
     for count, victim in enumerate((absent, absent, leader)):
-        await world.until(lambda count=count: len([*absent.data_dir.glob("incoming/*/files/*.sst")]) > count)
+        await world.until(
+            lambda count=count: len([*absent.data_dir.glob("incoming.raftkv/*/files/*.sst")]) > count
+        )
         victim.restart()
     await world.event("snapshot_installed", on=absent)
     await world.check_equal(group)

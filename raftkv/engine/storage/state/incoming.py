@@ -1,7 +1,7 @@
 """Stores a snapshot that is being received from a peer. A transfer can resume after a restart.
 
-    incoming/<snapshot id>/manifest       see `manifest`
-                           files/...      a file that is shorter than the manifest says is incomplete
+    incoming.raftkv/<snapshot id>/manifest       see `manifest`
+                                  files/...      a file that is shorter than the manifest says is incomplete
 
 Each file is written sequentially, so its size shows how much was received. All methods block on disk I/O:
 call them on a thread, one at a time.
@@ -233,7 +233,7 @@ class IncomingSnapshot:
     def _check_state(self) -> None:
         """Verify all block checksums, and check that the stored applied state matches the manifest."""
         try:
-            # If the process is killed, the next attempt or startup cleans up `incoming/`.
+            # If the process is killed, the next attempt or startup cleans up this directory.
             verify_tables(self.files_path, scratch=self._incoming_path)
             with open_read_only(
                 self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path

@@ -2,9 +2,9 @@
 
 The steps, and the effect of a crash after each:
 
-    1. move the snapshot's files/ to state-<next>/, sync      the old state is current; the move is undone
-    2. point STATE to state-<next>/, sync                     the new state is current
-    3. delete the snapshot's directory, then the old state    `clean_up` finishes the deletion
+    1. move the snapshot's files/ to state-<next>.raftkv/, sync   the old state is current; the move is undone
+    2. point STATE to that directory, sync                        the new state is current
+    3. delete the snapshot's directory, then the old state        `clean_up` finishes the deletion
 
 STATE is a JSON file with the directory's name, the term and index of the snapshot that was installed, and a
 checksum. Without STATE, the state is in the initial directory `state/`. `recovery` then adjusts the log.
@@ -34,11 +34,11 @@ from raftkv.raft.types import EntryId
 
 FIRST_STATE = "state"
 POINTER_FILE = "STATE"
-INCOMING = "incoming"
-SNAPSHOTS = "snapshots"
+INCOMING = "incoming.raftkv"
+SNAPSHOTS = "snapshots.raftkv"
 #: The empty state that a node runs on while its own is corrupt. Startup removes names with this prefix.
 PLACEHOLDER = f"{VIEW_PREFIX}placeholder"
-_INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})", re.ASCII)
+_INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})\.raftkv", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +51,11 @@ class StatePointer:
 
     def next_directory(self) -> str:
         """Return the directory name for the next installed snapshot."""
-        return f"{FIRST_STATE}-{state_number(self.directory) + 1}"
+        return f"{FIRST_STATE}-{state_number(self.directory) + 1}.raftkv"
 
 
 def state_number(name: str) -> int:
-    """Return N for a directory named "state-N", 0 for the initial "state", and -1 for any other name."""
+    """Return N for a directory named "state-N.raftkv", 0 for the initial "state", and otherwise -1."""
     if name == FIRST_STATE:
         return 0
     found = _INSTALLED.fullmatch(name)
@@ -107,7 +107,7 @@ def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
 
 
 def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
-    """Return the `incoming/` directory of a snapshot whose installation was interrupted, or None.
+    """Return the directory of the received snapshot whose installation was interrupted, or None.
 
     `pointer` names the current state directory. Raises DataDirRefused if a newer state directory exists for
     any other reason. I/O errors propagate.

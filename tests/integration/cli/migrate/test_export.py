@@ -70,7 +70,7 @@ def children_of(node: NodeProcess) -> list[int]:
 
 
 def wait_until_clean(node: NodeProcess) -> None:
-    snapshots = node.data_dir / "snapshots"
+    snapshots = node.data_dir / "snapshots.raftkv"
     wait_until(lambda: not children_of(node) and not any(snapshots.glob("*")), "the export is removed")
 
 

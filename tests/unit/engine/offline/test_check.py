@@ -217,7 +217,7 @@ def test_random_corruption_never_crashes_a_check(intact: Path, tmp_path: Path, s
     assert isinstance(check_fully(copy, ignore_progress, check_rows), Report)
 
 
-@pytest.mark.parametrize("content", [b"", b"{}", b"rubbish", b'{"directory": "state-1"}'])
+@pytest.mark.parametrize("content", [b"", b"{}", b"rubbish", b'{"directory": "state-1.raftkv"}'])
 def test_corrupt_pointer_is_found(copy: Path, content: bytes) -> None:
     """Without it, the current state is unknown."""
     (copy / "STATE").write_bytes(content)
@@ -226,7 +226,7 @@ def test_corrupt_pointer_is_found(copy: Path, content: bytes) -> None:
 
 def test_state_that_no_pointer_names_is_found(copy: Path) -> None:
     """An older state would be mistaken for the latest."""
-    shutil.copytree(copy / "state", copy / "state-1")
+    shutil.copytree(copy / "state", copy / "state-1.raftkv")
     assert [part for part, _ in found_in(copy)] == ["STATE"]
 
 
@@ -432,8 +432,8 @@ def test_offline_tools_do_not_open_all_tables_at_once(tmp_path: Path) -> None:
 
 def test_leftovers_are_notes(copy: Path) -> None:
     """They are verified or removed before they are used."""
-    (copy / "incoming" / "ab").mkdir(parents=True)
-    (copy / "snapshots" / "1").mkdir(parents=True)
+    (copy / "incoming.raftkv" / "ab").mkdir(parents=True)
+    (copy / "snapshots.raftkv" / "1").mkdir(parents=True)
     report = check_fully(copy, ignore_progress, check_rows)
     assert report.is_intact
     assert len(report.notes) == 2

@@ -164,12 +164,12 @@ def test_partial_snapshot_is_deleted(copy: Path, tmp_path: Path) -> None:
     IncomingSnapshot(data_dir.incoming_path, snapshot.manifest)
     data_dir.close()
     force_new_cluster(planned(copy))
-    assert not (copy / "incoming").exists()
+    assert not (copy / "incoming.raftkv").exists()
 
 
 def test_files_of_a_former_id_are_kept(copy: Path) -> None:
     """The cluster was lost before the node had caught up under its new id, so they may be the best copy."""
-    (copy / "replaced-0123abcd" / "log").mkdir(parents=True)
+    (copy / "replaced-0123abcd.raftkv" / "log").mkdir(parents=True)
     force_new_cluster(planned(copy))
     with closing(DataDir.open(copy, 2)) as data_dir:
         data_dir.remove_replaced_files()  # as a node does once it is a voter

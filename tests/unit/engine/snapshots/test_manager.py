@@ -248,7 +248,7 @@ def test_follower_without_space_is_offered_current_snapshots_with_backoff(
         (pause, retry), leader.later = leader.later[0], []
         leader.manager.on_tick()
         leader.jobs.run()
-        assert list((tmp_path / "leader" / "snapshots").iterdir()) == []
+        assert list((tmp_path / "leader" / "snapshots.raftkv").iterdir()) == []
         retry()
         pauses.append(pause)
     assert pauses == [1, 2, 4, 8, 8]
@@ -381,7 +381,7 @@ def test_received_snapshot_replaces_state_and_log(sides: tuple[Side, Side], tmp_
     assert (follower.log.boundary, follower.log.last_index) == (snapshot, 20)
     assert holds(follower.kv_store, 20)
     follower.jobs.run()
-    assert [path.name for path in (tmp_path / "follower").glob("state*")] == ["state-1"]
+    assert [path.name for path in (tmp_path / "follower").glob("state*")] == ["state-1.raftkv"]
 
 
 @pytest.fixture

@@ -9,6 +9,8 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,7 +19,7 @@ from hypothesis import strategies as st
 
 from raftkv import __version__
 from raftkv.engine.storage import files
-from raftkv.engine.storage.directory import DataDir, Identity
+from raftkv.engine.storage.directory import DataDir, Identity, save_next_identity
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.engine.storage.format_file import read_format
 from raftkv.engine.storage.log.store import LogStore
@@ -107,7 +109,7 @@ def test_a_directory_of_a_newer_cluster_version_is_rejected_with_the_release_tha
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 14, "level": 99, "needs": "9.9.9"}))
+    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 15, "level": 99, "needs": "9.9.9"}))
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()
@@ -149,7 +151,9 @@ def test_a_file_in_place_of_the_directory_is_rejected(tmp_path: Path) -> None:
     assert refusal_of(path) == "not a directory"
 
 
-@pytest.mark.parametrize("data", ["log", "state", "state-3", "STATE", "incoming", "snapshots"])
+@pytest.mark.parametrize(
+    "data", ["log", "state", "state-3.raftkv", "STATE", "incoming.raftkv", "snapshots.raftkv"]
+)
 def test_data_without_an_identity_is_rejected(tmp_path: Path, data: str) -> None:
     """The node would bootstrap another cluster, or join one as if it had never voted."""
     DataDir.open(tmp_path, 1).close()
@@ -417,8 +421,29 @@ def test_only_the_owner_may_enter_a_data_directory(tmp_path: Path, caplog: pytes
     assert caplog.messages == [f"{path} was accessible to other users (mode 755): changed its mode to 700"]
 
 
-def test_startup_keeps_directories_that_only_resemble_temporary_ones(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "name",
+    [
+        "0.1.0-backup",
+        "state-1",
+        "state-20270104",
+        "state-1.raftkv-20270104",
+        "snapshots",
+        "incoming",
+        "replaced-20270104",
+    ],
+)
+def test_directories_of_the_operator_are_left_alone(tmp_path: Path, name: str) -> None:
+    """They survive a first start, a restart and a rejoin, and do not count as data loss."""
     DataDir.open(tmp_path, 1).close()
-    (tmp_path / "0.1.0-backup").mkdir()
+    file = tmp_path / name / "copy"
+    file.parent.mkdir()
+    file.touch()
+    with closing(DataDir.open(tmp_path, 1)) as data_dir:
+        data_dir.save_identity(BOOTSTRAPPED)
     DataDir.open(tmp_path, 1).close()
-    assert (tmp_path / "0.1.0-backup").exists()
+    save_next_identity(tmp_path, replace(BOOTSTRAPPED, node_id=4), [])
+    with closing(DataDir.open(tmp_path, 4)) as data_dir:
+        data_dir.end_replacement()
+        data_dir.remove_replaced_files()
+    assert file.exists()

@@ -16,7 +16,7 @@ from tests.unit.engine.storage.durable_calls import recorded, replaced
 
 OLD = Identity(2, (), b"o" * 16, cluster_id=b"c" * 16)
 NEW = Identity(4, (), b"n" * 16, cluster_id=b"c" * 16)
-ASIDE = "replaced-6e6e6e6e"
+ASIDE = "replaced-6e6e6e6e.raftkv"
 DATABASES = ("log", "state")
 
 
@@ -87,7 +87,7 @@ def test_after_any_crash_each_id_has_only_its_own_files(tmp_path: Path) -> None:
 
 def test_earlier_files_are_kept_too_if_their_cluster_is_unknown(tmp_path: Path) -> None:
     make_old(tmp_path)
-    (tmp_path / "replaced-0123abcd").mkdir()
+    (tmp_path / "replaced-0123abcd.raftkv").mkdir()
     (tmp_path / "IDENTITY").write_bytes(b"corrupt")
     save_next_identity(tmp_path, NEW, [1])
     start(tmp_path)
