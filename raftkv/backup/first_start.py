@@ -124,7 +124,7 @@ def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequ
     This guards against restore options left in place after an earlier restore. Successors that the operator
     listed with --supersede are ignored.
     """
-    successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
+    successors = [each.info.cluster_id for each in archive.clusters() if each.info.succeeds(info)]
     if unnamed := [each for each in successors if each not in request.superseded]:
         raise AdminError(
             f"cluster {info.cluster_id} has a successor in the archive, whose writes this restore would lose."

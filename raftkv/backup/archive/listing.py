@@ -21,7 +21,7 @@ def list_archive(archive: Archive) -> Iterator[str]:
     for cluster in clusters:
         info = cluster.info
         title = f"cluster {info.cluster_id}" + (f", shard {info.shard}" if info.shard else "")
-        if successors := [each.info for each in clusters if info.cluster_id in each.info.predecessors]:
+        if successors := [each.info for each in clusters if each.info.succeeds(info)]:
             title += f", succeeded by {successors[0].cluster_id}"
         yield title
         for line in _lines_of(cluster):

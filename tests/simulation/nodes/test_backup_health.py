@@ -328,6 +328,63 @@ async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: Worl
     assert await restored_value(world, f"--cluster={new_id}") == b"new"
 
 
+async def titles_in(world: World) -> list[str]:
+    """Return the line of each cluster in `backup list`."""
+    listed = (await world.cli("backup", "list", world.path / "archive")).stdout
+    return [line for line in listed.splitlines() if line.startswith("cluster ")]
+
+
+@pytest.mark.parametrize("is_following", [True, False])
+@pytest.mark.slow
+@scenario
+async def test_the_cluster_that_was_backed_up_last_has_no_successor(world: World, is_following: bool) -> None:
+    """The node runs without its volume for a while."""
+    (node,) = await world.bootstrap("a")
+    agent = Agent(world, node) if is_following else None
+
+    async def back_up() -> str:
+        await world.until_healthy([node])
+        if agent:
+            await agent.write("value")
+        else:
+            await world.cli("backup", world.path / "archive", node=node)
+        return (await world.status(node)).cluster_id
+
+    real_id = await back_up()
+    volume = node.wipe()
+    node.start()
+    empty_id = await back_up()
+    assert await titles_in(world) == [f"cluster {real_id}, succeeded by {empty_id}", f"cluster {empty_id}"]
+    node.crash()
+    node.mount(volume)
+    node.start()
+    await back_up()
+    assert await titles_in(world) == [f"cluster {empty_id}, succeeded by {real_id}", f"cluster {real_id}"]
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_cluster_succeeds_its_replacement_only_once_it_has_a_leader(world: World) -> None:
+    """The old agent keeps running, and finds the lease free after the new agent has stopped."""
+    survivor, lost = await world.bootstrap("ab")
+    old = Agent(world, survivor)
+    await old.write("old")
+    old_id = (await world.status(survivor)).cluster_id
+    lost.crash()
+    new = Agent(world, await restored(world))
+    await new.write("new", seconds=TAKEOVER_SECONDS)
+    new_id = (await world.status(new.node)).cluster_id
+    new.process.kill()
+    await asyncio.sleep(TAKEOVER_SECONDS)
+    assert await titles_in(world) == [f"cluster {old_id}, succeeded by {new_id}", f"cluster {new_id}"]
+
+    lost.start()
+    await world.until_healthy([survivor, lost])
+    await old.write("returned")
+    await asyncio.sleep(ROUND_SECONDS)
+    assert await titles_in(world) == [f"cluster {new_id}, succeeded by {old_id}", f"cluster {old_id}"]
+
+
 @pytest.mark.slow
 @scenario
 async def test_the_agent_reconnects_with_a_rotated_password(world: World) -> None:

@@ -274,8 +274,18 @@ def test_later_groups_of_the_same_shard_are_successors(sample: Sample) -> None:
     archive = sample.archive
     for cluster_id, shard in (("02" * 16, 2), ("01" * 16, 1), (CLUSTER_ID, 1), ("00" * 16, 1)):
         archive.register(cluster_id, shard)
-    assert [each.info.cluster_id for each in archive.successors(CLUSTER_ID)] == ["01" * 16, "00" * 16]
-    assert archive.successors("00" * 16) == archive.successors("02" * 16) == []
+
+    def successors() -> dict[str, list[str]]:
+        infos = [each.info for each in archive.clusters()]
+        return {info.cluster_id: [each.cluster_id for each in infos if each.succeeds(info)] for info in infos}
+
+    second = "01" * 16
+    third = "00" * 16
+    other_shard = "02" * 16
+    assert successors() == {CLUSTER_ID: [second, third], second: [third], third: [], other_shard: []}
+    returned = archive.register(CLUSTER_ID, 1, has_leader=True)
+    assert archive.register(CLUSTER_ID, 1, has_leader=True).info == returned.info
+    assert successors() == {second: [third, CLUSTER_ID], third: [CLUSTER_ID], CLUSTER_ID: [], other_shard: []}
 
 
 def test_group_is_never_overlooked_because_of_its_info(sample: Sample) -> None:
