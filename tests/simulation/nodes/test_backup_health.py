@@ -583,3 +583,26 @@ async def test_pruning_keeps_a_common_restore_point_while_a_shard_is_down(world:
     await world.cli("backup", "verify", agent.archive)
     second.start()
     await world.until(lambda: not any(each.exists() for each in oldest), "pruning resumes", seconds=90)
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_backup_detects_a_rollback_without_reaching_the_leader(world: World) -> None:
+    group = await world.bootstrap()
+    await group[0].call("SET", "key", "rolled back")
+    await asyncio.sleep(1)
+    copies = [world.new_disk(each.disk) for each in group]
+    agent = Agent(world, group[1])
+    await world.write(group[0], 20)
+    await agent.write("abandoned")
+    agent.process.kill()
+    for node, disk in zip(group, copies, strict=True):
+        node.crash()
+        node.mount(disk)
+        node.start()
+    await world.until_healthy(group)
+    leader = await world.leader(group)
+    world.network.cut([agent.host], [leader])
+    follower = next(each for each in group if each is not leader)
+    await world.cli("backup", agent.archive, node=follower, on=agent.host)
+    assert await restored_value(world) == b"rolled back"
