@@ -606,3 +606,63 @@ async def test_a_backup_detects_a_rollback_without_reaching_the_leader(world: Wo
     follower = next(each for each in group if each is not leader)
     await world.cli("backup", agent.archive, node=follower, on=agent.host)
     assert await restored_value(world) == b"rolled back"
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.slow
+@scenario
+async def test_one_time_backups_leave_no_gap_while_the_log_exists(world: World, is_sharded: bool) -> None:
+    """They are taken while the agent is stopped. In a sharded cluster, they also archive some entries."""
+    (node,) = (await world.bootstrap_shards("a", "b"))[0] if is_sharded else await world.bootstrap("a")
+    agent = Agent(world, node)
+    await agent.write("old")
+    agent.process.kill()
+    for value in ("first", "second"):
+        await node.call("SET", "key", value)
+        index = node.engine.group.commit_index
+        await node.call("SET", "key", "mistake")
+        await world.cli("backup", agent.archive, node=node)
+    await Agent(world, node).write("new")
+    assert "gap" not in (await world.cli("backup", "list", agent.archive)).stdout
+    await world.cli("backup", "verify", agent.archive)
+    if not is_sharded:
+        assert await restored_value(world, "--at", str(index)) == b"second"
+        assert await restored_value(world) == b"new"
+
+
+@pytest.mark.slow
+@scenario
+async def test_an_agent_continues_a_one_time_backup_if_the_earlier_log_is_gone(world: World) -> None:
+    agent = await backed_up(world)
+    agent.process.kill()
+    node = agent.node
+    await node.stop()  # drops the log hold
+    node.start()
+    await world.until_healthy([node])
+    await world.write(node)
+    await world.compact([node])
+    await world.cli("backup", agent.archive, node=node)
+    await Agent(world, node).write("new")
+    assert (await world.cli("backup", "list", agent.archive)).stdout.count("gap") == 1
+    assert len(agent.objects("*/timelines/*/snapshots/*")) == 2
+    assert await restored_value(world) == b"new"
+
+
+@pytest.mark.slow
+@scenario
+async def test_an_agent_detects_a_rollback_to_before_a_one_time_backup(world: World) -> None:
+    """The agent's own timeline ends before the rollback point, so the node could continue it."""
+    agent = await backed_up(world)
+    agent.process.kill()
+    node = agent.node
+    await asyncio.sleep(1)
+    copy = world.new_disk(node.disk)
+    await world.write(node, 50)
+    await node.call("SET", "key", "abandoned")
+    await world.cli("backup", agent.archive, node=node)
+    node.crash()
+    node.mount(copy)
+    node.start()
+    await world.until_healthy([node])
+    await Agent(world, node).write("new")
+    assert await restored_value(world) == b"new"
