@@ -39,12 +39,14 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import StateCorrupted, disk_failures
+from raftkv.engine.storage.errors import StorageFailure, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
+from raftkv.engine.storage.log.store import read_boundary
 from raftkv.engine.storage.rocks import SLACK_BYTES
 from raftkv.engine.storage.row_store import STATE_DROPPED
 from raftkv.engine.storage.state.corruption import read_corruption
-from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.state.recovery import durable_index_of
+from raftkv.engine.storage.state.store import KvStore, verify_table_list
 
 #: The floor is at most the disk's size divided by this.
 _DISK_SHARE: Final = 4
@@ -125,7 +127,10 @@ def clear_leftovers(data_dir: DataDir) -> None:
                 file.unlink()
     if read_corruption(state_path):
         return
-    with suppress(StateCorrupted):  # the state is marked now, and `open_state` handles that
+    # If the MANIFEST is truncated, RocksDB would also delete the live SST files that it no longer lists. So
+    # the files stay unless the state is verified. Opening the log and the state reports any failure.
+    with suppress(StorageFailure):
+        verify_table_list(state_path, durable_index_of(read_boundary(data_dir.log_path), data_dir.installed))
         KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
 
 

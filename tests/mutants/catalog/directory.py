@@ -6,7 +6,7 @@ import re
 
 from raftkv.engine import node
 from raftkv.engine.node import Node
-from raftkv.engine.storage import directory, handle
+from raftkv.engine.storage import directory, handle, space
 from raftkv.engine.storage.state import installs
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 
@@ -49,5 +49,11 @@ MUTANTS = (
         replaced(installs, "_INSTALLED", re.compile(r"state-([0-9]+)(\.raftkv)?")),
         killed_by="unit/engine/storage/test_directory.py::test_directories_of_the_operator_are_left_alone",
         failure="DataDirRefused",
+    ),
+    Mutant(
+        "unverified_state_is_cleaned_up",
+        returning(space, "verify_table_list", []),
+        killed_by="simulation/nodes/test_full_disks.py"
+        "::test_startup_keeps_the_tables_that_a_truncated_manifest_omits[20]",
     ),
 )

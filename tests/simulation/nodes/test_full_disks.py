@@ -296,3 +296,22 @@ async def test_a_wrong_row_shows_in_the_status_until_there_is_space_to_repair_it
     victim.disk.heal()
     await world.until_healthy(list(world.machines.values()), seconds=180)
     assert (await victim.call("GET", "k")).strip() == b"good"
+
+
+@pytest.mark.parametrize("free_mb", [20, pytest.param(1000, marks=pytest.mark.slow)])
+@scenario
+async def test_startup_keeps_the_tables_that_a_truncated_manifest_omits(world: World, free_mb: int) -> None:
+    """They are the only copy, and look like the output of an interrupted compaction."""
+    (node,) = await world.bootstrap("a")
+    await world.write(node)
+    await world.compact([node])
+    await node.stop()
+    state = node.data_dir / "state"
+    (manifest,) = state.glob("MANIFEST-*")
+    manifest.write_bytes(manifest.read_bytes()[: manifest.stat().st_size // 2])
+    tables = set(state.glob("*.sst"))
+    (node.data_dir / "RESERVE").unlink()  # as after an earlier start on a full disk
+    node.disk.free_bytes = free_mb * MB
+    node.start()
+    await world.until(lambda: node.failures)
+    assert set(state.glob("*.sst")) == tables

@@ -12,6 +12,7 @@ import raftkv
 from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
+from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import DiskPressure, DiskSpace, DiskUsage, clear_leftovers, disk_usage_of
 from raftkv.engine.storage.state.store import KvStore
 from tests.unit.engine.storage.states import fill, holds
@@ -98,6 +99,7 @@ def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
     """After a second crash there was no RESERVE. The log could not be opened, so the node never started."""
     with closing(DataDir.open(tmp_path, 1)) as data_dir:
         clear_leftovers(data_dir)  # a new directory has no state
+        LogStore(data_dir.log_path, create=True).close()
         with closing(KvStore(data_dir.state_path, create=True)) as store:
             fill(store, 7)
         leftover = data_dir.state_path / "000001.sst"
