@@ -268,12 +268,17 @@ def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, byt
     """
     ReplyBuilder(keyspace).add([], len(read.keys) * _OPEN_STREAM_BYTES)
     opened = []
+    # Key -> the id before its last entry. The entry may be large, so it is read only once, and released.
+    before_last: dict[bytes, bytes] = {}
     for key, text in zip(read.keys, read.id_texts, strict=True):
         stream = Stream(keyspace, key)
         if text == b">":
             raise refusal(_NEW_WITHOUT_GROUP)
         if text == b"+" and stream:  # the last entry
-            last_id = add_to_id(stream.entries.at(len(stream) - 1)[:ID_BYTES], -1)
+            if key not in before_last:
+                before_last[key] = add_to_id(stream.entries.at(len(stream) - 1)[:ID_BYTES], -1)
+                stream.tree.release()
+            last_id = before_last[key]
         else:
             last_id = stream.counters.last_id if text in (b"$", b"+") else read_id(text)
         opened.append((stream, last_id))
