@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import tracemalloc
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable
 from random import Random
@@ -15,12 +16,14 @@ from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace.layout import key_row, unpack_value
 from raftkv.server.core.resp.replies import REPLY_TOO_LONG, Error
+from raftkv.server.core.types import btree
 from raftkv.server.core.types.collections import List, SortedSet
 from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.unit.server.core.commands.script import run
 from tests.unit.server.core.executor.large_collections import clear_all, filled, names, pages_count
+from tests.unit.server.core.executor.limits import MB
 from tests.unit.server.core.executor.twins import Twins
 
 RARE = (
@@ -352,6 +355,23 @@ def test_nodes_with_long_separators_count_as_changed() -> None:
         replica.write(b"ZADD", b"z", score, long + b"a", score, long + b"b", score, b"a" + score)
     replica = Replica(replica.store, command_bytes_max=500_000)
     assert replica.write(b"ZREM", b"z", *[b"a%d" % score for score in range(20)]) == TOO_LARGE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["LTRIM l 0 14000", "ZREMRANGEBYRANK z 0 999", "SPOP s 1000"])
+def test_counting_nodes_early_rejects_no_write_that_fits(
+    large: Callable[[], Replica], monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    """A node counts once however often it changes, and no longer counts once it is deleted."""
+    original = large()
+
+    def fits(size_bytes: int) -> bool:
+        replica = Replica(original.store, commands=original.commands, command_bytes_max=size_bytes)
+        return replica.propose(line.encode().split()) != [TOO_LARGE]
+
+    needed_bytes = bisect_left(range(MB), True, key=fits)
+    monkeypatch.setattr(btree, "_DECODED_BYTES_MAX", 0)
+    assert fits(needed_bytes)
 
 
 def test_new_long_separators_count_as_changed() -> None:
