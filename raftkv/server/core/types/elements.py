@@ -100,10 +100,10 @@ def set_element(
     value: Any,
     keeps_expiry: bool = False,
 ) -> Any:
-    """Set the field or member `name` of the collection at `key`. Return its old value, or None if it is new.
+    """Set the field or member `name` of the collection at `key`. Return None only if it is new.
 
-    A large old value is returned as a `Reference` instead of being loaded. With `keeps_expiry`, a hash field
-    keeps its TTL. Raises WrongType if the key's type is not `kind`, or TooLarge if the write is too large.
+    With `keeps_expiry`, a hash field keeps its TTL. Raises WrongType if the key's type is not `kind`, or
+    TooLarge if the write is too large.
     """
     if keyspace.opened.may_open and _should_open(keyspace, key):
         if keeps_expiry:
@@ -177,7 +177,7 @@ def set_elements(
 
 
 def _set_all(table: NamedElements[Any], names: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
-    """Set the elements `names` of `table` to `values`, save it, and return their old values.
+    """Set the elements `names` of `table` to `values`, save it, and return the result of `put_all`.
 
     An unchanged set or sorted set is not saved, because Redis does not count that as a write for WATCH.
     """

@@ -85,6 +85,12 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
     return row if before == value else b"".join((left, packed, pack(value), right[end:])), count, before
 
 
+def put_field(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:
+    """Set or remove a hash field like `put_element`, but return b"" in place of its old value."""
+    row, count, before = put_element(row, count, element)
+    return row, count, before and b""
+
+
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:
     """Remove the member `name` from `row`, an encoded B+ tree page of a sorted set. The member must exist.
 

@@ -23,7 +23,7 @@ from tests.support.executor import Replica, check_cache, check_rows
 from tests.unit.server.core.commands.data.random_commands import TEMPLATES, RandomCommands, use_tiny_pages
 from tests.unit.server.core.commands.script import run
 from tests.unit.server.core.executor.large_collections import clear_all, filled, names, pages_count
-from tests.unit.server.core.executor.limits import MB
+from tests.unit.server.core.executor.limits import MB, peak_bytes
 from tests.unit.server.core.executor.twins import Twins
 
 RARE = (
@@ -372,6 +372,17 @@ def test_counting_nodes_early_rejects_no_write_that_fits(
     needed_bytes = bisect_left(range(MB), True, key=fits)
     monkeypatch.setattr(btree, "_DECODED_BYTES_MAX", 0)
     assert fits(needed_bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [250, 500])
+def test_a_write_to_a_hash_keeps_none_of_its_old_values(count: int) -> None:
+    """The fields are edited in their encoded pages if they are few, and by decoding the pages otherwise."""
+    replica = Replica()
+    replica.write(b"HSET", b"h", *[word for name in names(1200) for word in (name, bytes(4000))])
+    replica = Replica(replica.store, cache_bytes_max=1)
+    request = [b"HDEL", b"h", *names(count)]
+    assert peak_bytes(lambda: replica.propose(request)) < count * 4000 // 2
 
 
 def test_new_long_separators_count_as_changed() -> None:
