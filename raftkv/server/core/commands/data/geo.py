@@ -50,7 +50,7 @@ from raftkv.server.core.unsupported import refused_option
 
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
-#: Each time a search has found this many more matches, it sorts them and keeps only the first COUNT.
+#: A search sorts its matches and keeps only the first COUNT, at the latest after this many more matches.
 _SORTED_AT_ONCE: Final = 8192
 #: Cost of decoding a member's coordinates for a reply, in units of `Keyspace.work`.
 _MEMBER_WORK: Final = 1024
@@ -227,8 +227,9 @@ class _GeoSearch:
     def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_GeoMatch]]:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
-        # With COUNT, excess matches are dropped as the search proceeds.
-        held = ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
+        held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
+        # Once there are COUNT matches, their number stops growing, but longer names may replace them.
+        names = ReplyBuilder(keyspace)
         bounds = self.area.bounds()
         matches: list[_GeoMatch] = []
         sorted_count = 0
@@ -241,13 +242,17 @@ class _GeoSearch:
                     continue
                 if (meters := self.area.meters_to(position_of(score))) is not None:
                     matches.append((meters, entry[SCORE_BYTES:], score))
-            held.add([name for _, name, _ in matches[first:]])
+            builder = names if 0 < self.count <= first else held
+            builder.add([name for _, name, _ in matches[first:]])
             if b"any" in self.words and len(matches) >= self.count:
                 del matches[self.count :]
                 break
-            if len(matches) >= sorted_count + _SORTED_AT_ONCE:
+            if len(matches) >= sorted_count + _SORTED_AT_ONCE or 0 < 2 * self.count <= len(matches):
                 self._keep_best(matches)
                 sorted_count = len(matches)
+                if sorted_count == self.count:  # the dropped matches no longer count
+                    names = ReplyBuilder(keyspace)
+                    names.add([name for _, name, _ in matches])
             yield
         self._keep_best(matches)
         return matches

@@ -10,7 +10,7 @@ from raftkv.server.core.clients.requests import cluster_refusal
 from raftkv.server.core.command_table import Sliced, keys_of
 from raftkv.server.core.commands.data import geo, steps
 from raftkv.server.core.executor.runner import TOO_LARGE
-from raftkv.server.core.resp.replies import CROSS_SLOT, Error
+from raftkv.server.core.resp.replies import CROSS_SLOT, REPLY_TOO_LONG, Error
 from raftkv.server.core.types.geohash import (
     LATITUDE_MAX,
     LONGITUDE_MAX,
@@ -106,3 +106,19 @@ def test_sort_gets_long_strings() -> None:
     run(replica, "SETRANGE w1 900000 x")
     for name in ("SORT", "SORT_RO"):
         assert run(replica, f"{name} l GET w* GET w*") == [bytes(900_000) + b"x"] * 2
+
+
+def test_only_the_matches_that_a_search_keeps_count_toward_the_reply_limit() -> None:
+    replica = Replica()
+    members = [b"%300d" % number for number in range(400)]
+    places = [(b"%f" % (10 + number / 1000), b"50", name) for number, name in enumerate(members)]
+    replica.write(b"GEOADD", b"g", *[word for place in places for word in place])
+    search = b"GEOSEARCH g FROMLONLAT 10 50 BYRADIUS 100 km ASC".split()
+    reply_bytes = len(members) * (300 + steps.SORTED_ITEM_BYTES)
+    for option in ([], [b"COUNT", b"400"], [b"COUNT", b"1000000"]):
+        replica.executor.keyspace.reply_bytes_max = reply_bytes
+        assert replica.read(*search, *option) == members
+        replica.executor.keyspace.reply_bytes_max = reply_bytes - 1
+        assert replica.read(*search, *option) == REPLY_TOO_LONG
+    replica.executor.keyspace.reply_bytes_max = reply_bytes // 10
+    assert replica.read(*search, b"COUNT", b"10") == members[:10]
