@@ -8,7 +8,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Final
 
-from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, Sliced, integer_of
+from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, integer_of
 from raftkv.server.core.commands.data.set_operations import store
 from raftkv.server.core.commands.data.sorted_sets import on_zadd, read_score
 from raftkv.server.core.commands.data.steps import (
@@ -17,7 +17,6 @@ from raftkv.server.core.commands.data.steps import (
     ReplyBuilder,
     Steps,
     read_command,
-    read_pages,
     refusal,
     split_options,
     stepwise,
@@ -54,6 +53,8 @@ _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _SORTED_AT_ONCE: Final = 8192
 #: Cost of decoding a member's coordinates for a reply, in units of `Keyspace.work`.
 _MEMBER_WORK: Final = 1024
+#: Memory used by a pair of coordinates in a reply.
+_POSITION_BYTES: Final = 256
 
 
 def _read_position(words: list[bytes]) -> Coordinates:
@@ -100,11 +101,18 @@ def _geohash(score: float | None) -> Reply:
 
 
 def on_locate(
-    describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]
-) -> Reply | Sliced:
-    """GEOPOS, GEOHASH: return `describe(score)` for each requested member. The score is None if missing."""
-    scores = map(SortedSet(keyspace, args[1]).find, args[2:])
-    return read_pages(keyspace, ([describe(score)] for score in scores))
+    describe: Callable[[float | None], Reply], item_bytes: int, keyspace: Keyspace, args: list[bytes]
+) -> Steps:
+    """GEOPOS, GEOHASH: return `describe(score)` for each requested member. The score is None if missing.
+
+    `item_bytes` is the memory overhead of one result.
+    """
+    members = SortedSet(keyspace, args[1])
+    found = ReplyBuilder(keyspace, item_bytes)
+    for name in args[2:]:
+        found.add([describe(members.find(name))])
+        yield
+    return found.items
 
 
 def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -342,8 +350,10 @@ COMMANDS: tuple[CommandSpec, ...] = (
     *_radius_forms("georadius", 6, b"fromlonlat"),
     *_radius_forms("georadiusbymember", 5, b"frommember"),
     _write("geosearchstore", -8, on_geosearchstore, _STORED, event=b"z:geosearchstore"),
-    _read("geopos", -2, partial(on_locate, _coordinates), traits=["shares_replies"]),
-    _read("geohash", -2, partial(on_locate, _geohash), traits=["shares_replies"]),
+    _read(
+        "geopos", -2, stepwise(partial(on_locate, _coordinates, _POSITION_BYTES)), traits=["shares_replies"]
+    ),
+    _read("geohash", -2, stepwise(partial(on_locate, _geohash, ITEM_BYTES)), traits=["shares_replies"]),
     _read("geodist", -4, on_geodist, traits=["shares_replies"]),
     _read("geosearch", -7, stepwise(on_geosearch), traits=["shares_replies"]),
 )
