@@ -25,8 +25,8 @@ tree's inner nodes hold no part of an array. Replacing an array never moves its 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Final, Self
 
 from raftkv.server.core.keyspace import layout
@@ -51,6 +51,8 @@ from raftkv.server.core.types.stream_records import (
 AFTER: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
+#: The groups may not fit in memory, so they are decoded again for each batch of this many entry ids.
+_IDS_AT_ONCE: Final = 1024
 
 
 class OrderedMap:
@@ -455,14 +457,15 @@ class Stream(List):
                 self.by_time.remove(key)
         return ids
 
-    def acknowledge_in_all_groups(self, ids: Iterable[bytes]) -> bool:
+    def acknowledge_in_all_groups(self, ids: Iterator[bytes]) -> bool:
         """Remove `ids` from the pending entries of every consumer group. Return True if any was pending."""
+        self._keyspace.check_time()
         before = self.pending.tree.count
-        groups = list(self.groups())
-        for entry_id in ids if before else ():
-            self._keyspace.check_time()
-            for group in groups:
-                self.acknowledge(group, entry_id)
+        while self.pending.tree.count and (batch := list(islice(ids, _IDS_AT_ONCE))):
+            for group in self.groups():
+                self._keyspace.check_time()
+                for entry_id in batch:
+                    self.acknowledge(group, entry_id)
         return self.pending.tree.count < before
 
     def is_referenced(self, entry_id: bytes) -> bool:
@@ -475,18 +478,19 @@ class Stream(List):
 
         If `end_id` is given, only entries with lower ids are removed.
         """
-        groups = list(self.groups())
-        end = self.entries.rank_of(min(group.last_id for group in groups) + AFTER)
+        end = self.entries.rank_of(min(group.last_id for group in self.groups()) + AFTER)
         if end_id is not None:
             end = min(end, self.entries.rank_of(end_id))
         rank = 0
         while rank < end and count:
             self._keyspace.check_time()
             page, position = self.tree.at(rank)
-            seen = page[position : position + end - rank]
+            # Few entries are examined at first, because XADD usually removes only the oldest one.
+            seen = page[position : position + min(end - rank, count + rank)]
+            pending = self._pending_among([entry[:ID_BYTES] for entry in seen])
             kept = []
             for entry in seen:
-                if not count or self._is_pending(groups, entry[:ID_BYTES]):
+                if not count or entry[:ID_BYTES] in pending:
                     kept.append(entry)
                 else:
                     count -= 1
@@ -496,8 +500,9 @@ class Stream(List):
                 self.tree.changed(-removed_count)
                 end -= removed_count
 
-    def _is_pending(self, groups: list[ConsumerGroup], entry_id: bytes) -> bool:
-        return any(group.tag + entry_id in self.pending for group in groups)
+    def _pending_among(self, ids: list[bytes]) -> set[bytes]:
+        """Return those of `ids` that are pending in some consumer group."""
+        return {each for group in self.groups() for each in ids if group.tag + each in self.pending}
 
     # -- consumer group progress ------------------------------------------------------------
     # The tree could always give the exact lag, but clients expect the same values as in Redis, even nulls.

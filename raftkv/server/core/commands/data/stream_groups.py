@@ -426,7 +426,7 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
             replies.append(REFERENCED)
         else:
             if policy == DELREF:
-                stream.acknowledge_in_all_groups([entry_id])
+                stream.acknowledge_in_all_groups(iter([entry_id]))
             has_deleted |= stream.delete(entry_id)
             replies.append(DELETED)
     if replies.count(NOT_FOUND) < len(replies):
