@@ -439,23 +439,22 @@ class Stream(List):
         shifted_ms: int = TIME_KEY.unpack_from(self.by_time.at(ranks.start), len(group.tag))[0]
         return max(0, shifted_ms + RELEASED)
 
-    def idle_ids(self, group: ConsumerGroup, time_ms: int, count: int) -> list[bytes]:
-        """Return up to `count` ids of pending entries delivered at or before `time_ms`, oldest first.
+    def idle_ids(self, group: ConsumerGroup, time_ms: int) -> Iterator[bytes]:
+        """Yield the ids of the pending entries delivered at or before `time_ms`, oldest first.
+
+        The caller must deliver each entry again before it takes the next id, which moves the entry to the
+        end of the delivery time index.
 
         Entries that XNACK has released are included. Entries that were deleted from the stream are skipped,
-        and removed from the delivery time index to speed up later calls. They stay pending, as in Redis.
+        and removed from the index to speed up later calls. They stay pending, as in Redis.
         """
         ranks = self.delivered_until(group, time_ms)
-        ids: list[bytes] = []
         for _ in ranks:
-            if len(ids) == count:
-                break
-            key = self.by_time.at(ranks.start + len(ids))[:-1]  # without the empty array
+            key = self.by_time.at(ranks.start)[:-1]  # without the empty array
             if key[-ID_BYTES:] in self.entries:
-                ids.append(key[-ID_BYTES:])
+                yield key[-ID_BYTES:]
             else:
                 self.by_time.remove(key)
-        return ids
 
     def acknowledge_in_all_groups(self, ids: Iterator[bytes]) -> bool:
         """Remove `ids` from the pending entries of every consumer group. Return True if any was pending."""

@@ -364,9 +364,9 @@ def _claim_idle(
     """
     stream = update.stream
     stream.sort_by_time(update.group)
-    ids = stream.idle_ids(update.group, update.now_ms - idle_ms_min, count)
+    ids = islice(stream.idle_ids(update.group, update.now_ms - idle_ms_min), count)
     found = []
-    for entry_id, before in stream.deliveries(update.group, iter(ids)):
+    for entry_id, before in stream.deliveries(update.group, ids):
         if (reply := replies.if_fits(_entry_at(stream, entry_id), partial_reply)) is None:
             break
         found.append([*reply, update.now_ms - max(0, before.time_ms), before.count])

@@ -18,6 +18,7 @@ from tests.unit.server.core.commands.data.random_streams import RandomStreamComm
 from tests.unit.server.core.commands.script import NOW_MS, run
 from tests.unit.server.core.executor.large_collections import clear_all, pages_count
 from tests.unit.server.core.executor.large_streams import filled
+from tests.unit.server.core.executor.limits import peak_bytes, words
 from tests.unit.server.core.executor.twins import Twins
 
 ADDS = (
@@ -181,3 +182,22 @@ def test_a_consumer_drains_a_backlog_that_exceeds_the_write_limit(name_bytes: in
         reply: Any = run(replica, f"XREADGROUP GROUP g {'c' * name_bytes} STREAMS s >")
         count += len(reply.items[1])
     assert count == 3000
+
+
+def with_pending(count: int) -> Replica:
+    """Return a replica whose stream `s0` has `count` entries, which are pending in the group `g`."""
+    replica = Replica()
+    replica.apply(*[words("XADD s0 * f v")] * count)
+    replica.apply(words("XGROUP CREATE s0 g 0"), words("XREADGROUP GROUP g c STREAMS s0 >"))
+    return replica
+
+
+@pytest.mark.slow
+def test_xreadgroup_collects_only_the_idle_ids_that_fit_its_reply() -> None:
+    replica = with_pending(10_000)
+    replica.write(*words("XREADGROUP GROUP g c CLAIM 1000 STREAMS s0 >"))  # builds the index
+    replica = Replica(replica.store, command_bytes_max=30_000, cache_bytes_max=1)
+    replies: list[Any] = []
+    request = words("XREADGROUP GROUP g c CLAIM 0 STREAMS s0 >")
+    assert peak_bytes(lambda: replies.append(replica.write(*request))) < 12 * 30_000
+    assert not isinstance(replies[0], Error)
