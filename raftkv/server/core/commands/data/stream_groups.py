@@ -66,7 +66,7 @@ from raftkv.server.core.types.stream_records import (
 )
 from raftkv.server.core.types.streams import AFTER, Stream
 
-#: Memory used by an open stream with a few pages. XREAD and XREADGROUP keep all their streams open.
+#: Memory used by an open stream with a few pages. XREAD keeps all its streams open.
 _OPEN_STREAM_BYTES: Final = 16 << 10
 #: The fraction of the reply size limit that XREAD may use. It is high, because some programs read a whole
 #: stream with one XREAD.
@@ -308,25 +308,19 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
     partial_reply = PartialReply(keyspace)
-    keyspace.rows.check_space(len(read.keys) * _OPEN_STREAM_BYTES)
-    updates: dict[bytes, _ConsumerUpdate] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
-        if key not in updates:
-            stream = Stream(keyspace, key)
-            group = find_group(
-                stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option"
-            )
-            updates[key] = _ConsumerUpdate(keyspace, key, stream, group, read.names[1])
+        stream = Stream(keyspace, key)
+        group = find_group(stream, key, read.names[0], f"{NO_KEY_OR_GROUP} in XREADGROUP with GROUP option")
+        update = _ConsumerUpdate(keyspace, key, stream, group, read.names[1])
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
-            found += key, _deliver_again(updates[key], last_id, read.count, replies, partial_reply)
-        elif entries := _deliver_new(updates[key], read, replies, partial_reply):
+            found += key, _deliver_again(update, last_id, read.count, replies, partial_reply)
+        elif entries := _deliver_new(update, read, replies, partial_reply):
             found += key, entries
-        updates[key].stream.tree.release()
-    for update in updates.values():
-        update.save()
+        update.save()  # only now do its changes reduce the space for those of the next stream
+        keyspace.check_time()
     return PairedMap(found) if found else NULL_ARRAY
 
 

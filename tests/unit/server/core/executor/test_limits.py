@@ -88,7 +88,6 @@ def stocked(**settings: Any) -> Replica:
         words("SORT few BY nosort" + " GET #" * 2000 + " STORE new"),
         words("SINTERSTORE new" + " small" * 2000),
         words("XREAD STREAMS" + " x" * 2000 + " 0" * 2000),
-        words("XREADGROUP GROUP g c STREAMS" + " x" * 2000 + " >" * 2000),
         [b"MSET", *[name + bytes(100) for name in names(7900)]],
         [b"RESTORE", b"new", b"0", sealed(b"\1\x3f" + bomb(1000) * 63)],
     ],

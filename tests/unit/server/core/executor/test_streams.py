@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from raftkv.server.check.btree import TreeCheck
+from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace.layout import key_row
-from raftkv.server.core.resp.replies import Error
+from raftkv.server.core.resp.replies import NULL_ARRAY, Error
 from raftkv.server.core.types.streams import Stream
 from tests.support.effort import by_effort
 from tests.support.executor import Replica, check_rows
@@ -193,6 +194,19 @@ def with_pending(count: int) -> Replica:
 
 
 @pytest.mark.slow
+def test_the_streams_of_xreadgroup_share_the_write_limit() -> None:
+    """The first CLAIM builds an index of all pending entries. Each stream had the whole limit for it."""
+    replica = with_pending(2000)
+    keys = [b"s%d" % number for number in range(24)]
+    replica.apply(*[[b"COPY", b"s0", key] for key in keys[1:]])
+    replica = Replica(replica.store, command_bytes_max=400_000, cache_bytes_max=1)
+    request = [*words("XREADGROUP GROUP g c CLAIM 1000 STREAMS"), *keys, *[b">"] * len(keys)]
+    replies = []
+    assert peak_bytes(lambda: replies.append(replica.write(*request))) < 3 * 400_000
+    assert replies == [TOO_LARGE]
+
+
+@pytest.mark.slow
 def test_xreadgroup_collects_only_the_idle_ids_that_fit_its_reply() -> None:
     replica = with_pending(10_000)
     replica.write(*words("XREADGROUP GROUP g c CLAIM 1000 STREAMS s0 >"))  # builds the index
@@ -201,3 +215,8 @@ def test_xreadgroup_collects_only_the_idle_ids_that_fit_its_reply() -> None:
     request = words("XREADGROUP GROUP g c CLAIM 0 STREAMS s0 >")
     assert peak_bytes(lambda: replies.append(replica.write(*request))) < 12 * 30_000
     assert not isinstance(replies[0], Error)
+
+
+def test_xreadgroup_has_no_limit_on_the_number_of_streams() -> None:
+    replica = Replica(with_pending(1).store, command_bytes_max=30_000)
+    assert replica.write(*words("XREADGROUP GROUP g c STREAMS" + " s0" * 100 + " >" * 100)) is NULL_ARRAY
