@@ -409,3 +409,13 @@ def test_a_change_reaches_all_shards_after_an_undetected_rollback_of_shard_1(cha
     revert(shards, 1, volumes)
     assert shards.ask(1, change) in ([1], [b"OK"])
     assert shards.ask(2, query) == shards.ask(1, query)
+
+
+def test_deluser_removes_a_user_that_only_shard_1_has_lost_in_a_rollback() -> None:
+    shards = Shards(nodes_count=1)
+    volumes = copy_volumes(shards, 1)
+    assert shards.ask(1, "ACL SETUSER eve") == [b"OK"]
+    revert(shards, 1, volumes)
+    assert shards.ask(2, "ACL USERS") == [[b"default", b"eve"]]
+    assert shards.ask(1, "ACL DELUSER eve") == [0]
+    assert shards.ask(2, "ACL USERS") == [[b"default"]]
