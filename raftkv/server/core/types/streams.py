@@ -501,7 +501,12 @@ class Stream(List):
 
     def _pending_among(self, ids: list[bytes]) -> set[bytes]:
         """Return those of `ids` that are pending in some consumer group."""
-        return {each for group in self.groups() for each in ids if group.tag + each in self.pending}
+        pending: set[bytes] = set()
+        for group in self.groups():
+            pending |= {each for each in ids if each not in pending and group.tag + each in self.pending}
+            if len(pending) == len(ids):
+                break
+        return pending
 
     # -- consumer group progress ------------------------------------------------------------
     # The tree could always give the exact lag, but clients expect the same values as in Redis, even nulls.

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftkv.server.core.commands.data import hashes, sort
 from raftkv.server.core.types import btree, collections
 from raftkv.server.core.types.collections import Hash, Set
+from raftkv.server.core.types.streams import OrderedMap
 from tests.support.executor import Replica, check_rows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 from tests.unit.server.core.commands.script import run
@@ -146,6 +148,20 @@ def test_only_acknowledged_entries_are_trimmed(random: Random) -> None:
         kept = [each for each in ids if each not in removable[:count]]
         assert [entry[0] for entry in run(replica, "XRANGE x - +")] == kept
         check_rows(replica)
+
+
+def test_trimming_does_not_search_other_groups_for_a_pending_entry() -> None:
+    def work_of_trim(groups_count: int) -> int:
+        replica = Replica()
+        replica.apply(*[b"XADD x * f v".split()] * 300)
+        for number in range(groups_count):
+            run(replica, f"XGROUP CREATE x g{number} 0")
+            run(replica, f"XREADGROUP GROUP g{number} c STREAMS x >")
+        with patch.object(OrderedMap, "__contains__", return_value=True) as contains:
+            assert run(replica, "XTRIM x MAXLEN 1 ACKED") == 0
+        return contains.call_count
+
+    assert work_of_trim(5) == work_of_trim(1) > 0
 
 
 def test_sets_of_similar_size_are_compared_without_hashing(monkeypatch: pytest.MonkeyPatch) -> None:
