@@ -61,7 +61,8 @@ def check_integrity(
         raise
     except StorageFailure as failure:
         # RocksDB reports some corrupt fields as unsupported or invalid, rather than as corruption.
-        is_io_error = isinstance(failure.cause, OSError) or str(failure.cause).startswith("IO error")
+        text = str(failure.cause)  # rocksdict reports errors of its own files as "... (os error 28)"
+        is_io_error = isinstance(failure.cause, OSError) or text.startswith("IO error") or "(os error" in text
         if is_io_error and not is_data_lost(failure):
             raise
         raise LogCorrupted(None, f"read failed: {failure.cause}") from failure

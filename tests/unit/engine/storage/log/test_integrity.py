@@ -242,6 +242,18 @@ def test_missing_files_of_the_database_are_rejected(copy: Path, lost: str) -> No
         entries_of(copy)
 
 
+def test_full_disk_is_not_corruption(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """rocksdict writes a file even for a read-only open, and reports the failure in Rust's words."""
+
+    def fail(*_args: object, **_options: object) -> None:
+        raise Exception("No space left on device (os error 28)")
+
+    monkeypatch.setattr("raftkv.engine.storage.rocks.Rdict", fail)
+    with pytest.raises(StorageFailure) as refused:
+        check_integrity(copy, log_options())
+    assert not isinstance(refused.value, LogCorrupted)
+
+
 def test_directory_that_cannot_be_listed_is_not_corruption(tmp_path: Path) -> None:
     """A missing permission must not be reported as a missing log."""
     path = tmp_path / "log"
