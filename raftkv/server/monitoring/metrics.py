@@ -392,7 +392,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_backup_failing", "gauge",
-            "Whether the backup archive is unwritable or the latest state cannot be restored.",
+            "Whether the archive is unwritable, cannot be pruned, or cannot restore the latest state.",
             lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
         Metric(
