@@ -364,6 +364,22 @@ async def test_the_cluster_that_was_backed_up_last_has_no_successor(world: World
 
 @pytest.mark.slow
 @scenario
+async def test_a_cluster_that_was_unreachable_succeeds_its_stand_in(world: World) -> None:
+    agent = await backed_up(world)
+    real_id = (await world.status(agent.node)).cluster_id
+    world.network.cut([agent.host], [agent.node])
+    await asyncio.sleep(TAKEOVER_SECONDS)
+    stand_in = await restored(world)
+    await world.cli("backup", agent.archive, node=stand_in)
+    stand_in.crash()
+    world.heal()
+    await agent.write("new", seconds=200)
+    await asyncio.sleep(2 * ROUND_SECONDS)
+    assert f"cluster {real_id}" in await titles_in(world)
+
+
+@pytest.mark.slow
+@scenario
 async def test_a_cluster_succeeds_its_replacement_only_once_it_has_a_leader(world: World) -> None:
     """The old agent keeps running, and finds the lease free after the new agent has stopped."""
     survivor, lost = await world.bootstrap("ab")
@@ -630,9 +646,18 @@ async def test_one_time_backups_leave_no_gap_while_the_log_exists(world: World, 
         assert await restored_value(world) == b"new"
 
 
+@pytest.mark.parametrize("is_in_cold_storage", [False, True])
 @pytest.mark.slow
 @scenario
-async def test_an_agent_continues_a_one_time_backup_if_the_earlier_log_is_gone(world: World) -> None:
+async def test_an_agent_continues_a_one_time_backup_if_the_earlier_log_is_gone(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_in_cold_storage: bool
+) -> None:
+    def get_unless_cold(store: stores.Directory, name: str, bytes_max: int) -> bytes:
+        if is_in_cold_storage and name.endswith(old_segments):
+            raise AccessDenied("InvalidObjectState")
+        return get(store, name, bytes_max)
+
+    get = stores.Directory.get
     agent = await backed_up(world)
     agent.process.kill()
     node = agent.node
@@ -641,8 +666,11 @@ async def test_an_agent_continues_a_one_time_backup_if_the_earlier_log_is_gone(w
     await world.until_healthy([node])
     await world.write(node)
     await world.compact([node])
+    old_segments = tuple(path.name for path in agent.objects("*/timelines/*/log/*"))
     await world.cli("backup", agent.archive, node=node)
-    await Agent(world, node).write("new")
+    with monkeypatch.context() as patch:
+        patch.setattr(stores.Directory, "get", get_unless_cold)
+        await Agent(world, node).write("new")
     assert (await world.cli("backup", "list", agent.archive)).stdout.count("gap") == 1
     assert len(agent.objects("*/timelines/*/snapshots/*")) == 2
     assert await restored_value(world) == b"new"
