@@ -350,3 +350,37 @@ def test_check_finds_a_missing_or_truncated_large_row(write: str, length: int) -
     rows.write({row_key: row[:length] or None}, [], rows.applied)
     key_row = layout.key_row(0, b"k")
     assert "corrupt " in TreeCheck(rows.get).check_value(key_row, rows.rows[key_row])
+
+
+@pytest.mark.parametrize("size_bytes", [2000, 10_000])
+@pytest.mark.parametrize(
+    ("request_", "copies_count"),
+    [
+        ("LPUSH k NEW", 1),
+        ("RPUSH k NEW", 1),
+        ("LINSERT k BEFORE OLD NEW", 1),
+        ("LINSERT k AFTER OLD NEW", 1),
+        ("HSET k NUMBER NEW", 1),
+        ("SADD k NEW", 1),
+        ("XADD k * f NEW", 1),
+        ("ZADD k NUMBER NEW", 2),
+        ("GEOADD k 0 0 NEW", 2),
+    ],
+)
+def test_an_insertion_does_not_log_its_neighbors(request_: str, copies_count: int, size_bytes: int) -> None:
+    """A sorted set stores each member twice: by name, and by score."""
+    replica = Replica()
+    random = Random(0)
+    elements = [random.randbytes(size_bytes)]
+    if "OLD" in request_:
+        replica.write(b"RPUSH", b"k", elements[0])
+    for _ in range(30):
+        new = random.randbytes(size_bytes)
+        words = {b"NEW": new, b"OLD": random.choice(elements), b"NUMBER": b"%d" % random.randrange(10**6)}
+        replica.write(*[words.get(word, word) for word in request_.encode().split()])
+        middles = [element[size_bytes // 2 :][:100] for element in elements]
+        if len(elements) > 5:  # by then, the collection has left its key's row
+            assert not any(middle in replica.last_entry for middle in middles)
+            assert replica.last_entry.count(new) == copies_count
+        elements.append(new)
+    check_rows(replica)
