@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
-from zlib import crc32
 
+from raftkv.engine.checksum import crc32
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.messages import Chunk, ChunkRequest, Decline, Done, KeepAlive, SnapshotMessage

@@ -34,8 +34,8 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
-from zlib import crc32
 
+from raftkv.engine.checksum import crc32
 from raftkv.engine.storage.errors import SnapshotErrorCode
 from raftkv.engine.transport.handshake import REASON_CHARS_MAX, printable_reason
 from raftkv.raft.types import ProtocolError

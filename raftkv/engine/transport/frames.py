@@ -29,8 +29,8 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
-from zlib import crc32
 
+from raftkv.engine.checksum import crc32
 from raftkv.raft.types import ProtocolError
 
 _HANDSHAKE_VERSION: Final = 7

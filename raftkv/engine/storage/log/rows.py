@@ -13,10 +13,10 @@ the row spends in memory.
 from __future__ import annotations
 
 import struct
-import zlib
 
+from raftkv.engine.checksum import crc32
 from raftkv.engine.storage.errors import LogCorrupted
-from raftkv.raft.codec import decode_entry, encode_entry
+from raftkv.raft.codec import decode_entry, entry_header
 from raftkv.raft.types import Entry, EntryId, HardState, ProtocolError
 
 HARD_STATE_KEY = b"\x00"
@@ -41,7 +41,8 @@ def index_of(key: bytes) -> int:
 
 def entry_row(entry: Entry) -> bytes:
     """Encode an entry as a row with a checksum. The inverse of `entry_of`."""
-    return _with_checksum(encode_entry(entry))
+    header = entry_header(entry)
+    return b"".join((_CHECKSUM.pack(crc32(entry.payload, crc32(header))), header, entry.payload))
 
 
 def entry_of(index: int, key: bytes, row: bytes | None) -> Entry:
@@ -107,10 +108,10 @@ def _pair_of(row: bytes, what: str) -> tuple[int, int]:
 
 
 def _with_checksum(body: bytes) -> bytes:
-    return _CHECKSUM.pack(zlib.crc32(body)) + body
+    return _CHECKSUM.pack(crc32(body)) + body
 
 
 def _checked(row: bytes) -> memoryview | None:
     """Return the row without its checksum, or None if the checksum does not match."""
     body = memoryview(row)[_CHECKSUM.size :]
-    return body if row[: _CHECKSUM.size] == _CHECKSUM.pack(zlib.crc32(body)) else None
+    return body if row[: _CHECKSUM.size] == _CHECKSUM.pack(crc32(body)) else None
