@@ -1,7 +1,8 @@
 """Makes glibc's allocator return freed memory to the system. Does nothing with other C libraries.
 
 By default, glibc may keep freed blocks of up to 32 MB per thread. Copies of a few 16 MB values can then
-exhaust the memory of a 512 MB node.
+exhaust the memory of a 512 MB node. Large nodes keep such blocks on purpose, because a fresh block costs a
+page fault per page, which takes longer than copying the page.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from raftkv.engine.system import open_memory_gauge
 #: mallopt parameters: the minimum size of an mmap allocation, and the free space kept at the top of a heap.
 _M_MMAP_THRESHOLD: Final = -3
 _M_TRIM_THRESHOLD: Final = -1
+#: The memory from which a node counts as large. It includes a decimal limit of 2 GB.
+_LARGE_MEMORY_MIN: Final = 1900 << 20
 
 
 class Allocator:
@@ -26,8 +29,9 @@ class Allocator:
         #: The resident memory after the last trim.
         self._trimmed_bytes = 0
         if self._is_glibc:
-            self._libc.mallopt(_M_MMAP_THRESHOLD, 2 << 20)
-            self._libc.mallopt(_M_TRIM_THRESHOLD, 8 << 20)
+            mmap_bytes_min = 32 << 20 if memory >= _LARGE_MEMORY_MIN else 2 << 20
+            self._libc.mallopt(_M_MMAP_THRESHOLD, mmap_bytes_min)
+            self._libc.mallopt(_M_TRIM_THRESHOLD, 4 * mmap_bytes_min)
 
     def on_second(self) -> None:
         """Release free heap memory to the OS if the process uses over 40 % of its memory limit.
