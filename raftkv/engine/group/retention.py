@@ -46,6 +46,11 @@ _ACTIVE_BYTES_MIN: Final = 1 << 30
 #: A long log is dropped in steps of this size. RocksDB frees no space until it has read all entries of a
 #: step, and the other log stores delete them in a transaction that delays new entries.
 _STEP_BYTES: Final = 64 << 20
+#: Freeing the space of dropped entries rewrites the remaining ones, so it is worth waiting for more: for this
+#: long, or until the log takes this size or share of the spare disk space, including the dropped entries.
+_RECLAIM_NS: Final = 30_000_000_000
+_RECLAIM_BYTES: Final = 320 << 20
+_RECLAIM_SPACE_DIVISOR: Final = 4
 #: A segment grows until it holds about the log's size divided by this, which keeps their number small.
 _SEGMENTS_COUNT: Final = 128
 
@@ -80,6 +85,10 @@ class LogRetention:
         self._second = Interval(clock, 1)
         self._reclaimer = loop.start_worker("reclaim")
         self._is_reclaiming = False
+        self._clock = clock
+        #: When the next reclaim is due, and `Segments.first_offset` at the last one.
+        self._reclaim_due_ns = 0
+        self._reclaimed_offset = 0
 
     @property
     def first_index(self) -> int:
@@ -92,10 +101,13 @@ class LogRetention:
         self._maybe_drop()
 
     def on_tick(self) -> None:
-        """Once a second, drop unneeded entries and free their disk space. Raises StorageFailure."""
+        """Once a second, drop unneeded entries, and free their space if due. Raises StorageFailure."""
         if self._second.maybe_advance() and not self._is_reclaiming:
             self._maybe_drop()
-            self._reclaim()  # also retries what failed earlier for lack of space
+            stored_bytes = self._log.appended_bytes - self._reclaimed_offset
+            bytes_max = min(_RECLAIM_BYTES, self._disks.space.retention_bytes_max // _RECLAIM_SPACE_DIVISOR)
+            if stored_bytes >= bytes_max or self._clock.now_ns() >= self._reclaim_due_ns:
+                self._reclaim()  # also retries what failed earlier for lack of space
 
     def drop_all(self, keep_count: int = 0) -> int:
         """Compact the log, keeping the last `keep_count` entries and any that a backup or snapshot needs.
@@ -103,6 +115,7 @@ class LogRetention:
         Return the first index that is left. Raises StorageFailure on a disk error.
         """
         self._maybe_drop_to(min(self._log.last_index - keep_count, self._held_index()))
+        self._reclaim_due_ns = 0
         return self._log.first_index
 
     def _maybe_drop(self) -> bool:
@@ -161,6 +174,8 @@ class LogRetention:
 
     def _reclaim(self) -> None:
         self._is_reclaiming = True
+        self._reclaim_due_ns = self._clock.now_ns() + _RECLAIM_NS
+        self._reclaimed_offset = self._segments.first_offset
         reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_low)
         self._reclaimer.submit(reclaim, self._on_reclaimed)
 
@@ -200,6 +215,11 @@ class Segments:
         ]
         self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
 
+    @property
+    def first_offset(self) -> int:
+        """The log's `appended_bytes` at about its first entry. Negative if that predates the process."""
+        return self._first_end().offset
+
     def end_segment(self) -> None:
         """Add a segment boundary at the end of the log. Merge small segments and drop compacted ones."""
         first = self._first_end()
@@ -227,7 +247,7 @@ class Segments:
 
     def dropping_at_least(self, size_bytes: int) -> int:
         """Return the index to compact up to, freeing at least `size_bytes`, or the whole log if smaller."""
-        return self._index_from(self._first_end().offset + size_bytes)
+        return self._index_from(self.first_offset + size_bytes)
 
     def _index_from(self, offset: int) -> int:
         return next((end.last_index for end in self._ends if end.offset >= offset), self._log.last_index)

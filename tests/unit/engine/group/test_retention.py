@@ -267,7 +267,36 @@ def test_a_long_log_is_dropped_and_freed_step_by_step(monkeypatch: pytest.Monkey
     assert group.pass_second() == [500, 1000, 1260]
     assert group.reclaims == [501, 1001, 1261]
     assert group.pass_second() == []
-    assert len(group.reclaims) == 4, "again each second: there may have been no space before"
+
+
+@pytest.mark.parametrize(
+    ("spare_bytes", "written_count", "seconds"),
+    [(1 << 40, 0, 30), (1 << 40, 1000, 10), (2_000_000, 1000, 5), (0, 0, 1)],
+    ids=["idle", "busy", "little space", "no space"],
+)
+def test_space_is_reclaimed_after_a_time_or_a_size_that_shrinks_with_the_free_space(
+    monkeypatch: pytest.MonkeyPatch, spare_bytes: int, written_count: int, seconds: int
+) -> None:
+    """Each reclaim rewrites the remaining entries. It is repeated, because it may have lacked space."""
+    monkeypatch.setattr(retention, "_RECLAIM_BYTES", 1_000_000)
+    group = Group()
+    group.retention_bytes_max = spare_bytes
+    group.pass_second()
+    counts = []
+    for _ in range(seconds):
+        group.flush_at(group.entries.last_index + written_count)
+        group.pass_second()
+        counts.append(len(group.reclaims))
+    assert counts == [1] * (seconds - 1) + [2]
+
+
+def test_a_requested_compaction_frees_its_space_within_a_second() -> None:
+    group = Group()
+    group.pass_second()
+    group.flush_at(5)
+    group.retention.drop_all()
+    group.pass_second()
+    assert group.reclaims == [1, 6]
 
 
 @pytest.mark.slow

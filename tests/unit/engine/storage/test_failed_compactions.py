@@ -50,7 +50,6 @@ def test_the_state_is_compacted_again_once_there_is_more_space(
 
 def test_the_space_of_the_log_stays_unreclaimed(tmp_path: Path) -> None:
     with closing(LogStore(tmp_path, create=True)) as store:
-        store.reclaim(is_low=True)  # disables automatic compactions
         log = store.log()
         log.append(None, [entry(1), entry(2)])
         store.database.flush()

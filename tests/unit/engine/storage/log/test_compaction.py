@@ -226,20 +226,28 @@ def test_a_log_that_is_larger_than_the_free_space_can_shrink(
     store.close()
 
 
-def test_automatic_compaction_is_disabled_while_disk_space_is_low(tmp_path: Path) -> None:
-    """Such a compaction copies all entries, however little space is left."""
+@pytest.mark.parametrize("limit", ["_SHORT_TABLES_MAX", "_SHORT_BYTES_MAX"])
+def test_only_a_long_log_on_a_disk_with_space_is_compacted_automatically(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """Such a compaction copies all entries, however little space is left or how soon they are dropped."""
     store = LogStore(tmp_path, create=True)
+    log = store.log()
+    log.reclaim()  # nothing is dropped later, so only automatic compactions follow
 
-    def new_tables_count() -> int | None:
+    def add_tables(count: int) -> int | None:
+        for _ in range(count):
+            log.append(None, [entry(log.last_index + 1)])
+            store.database.flush()
         return store.database.property_int_value("rocksdb.num-files-at-level0")
 
-    store.reclaim(is_low=True)
-    for index in range(1, 21):
-        store.log().append(None, [entry(index)])
-        store.database.flush()
-    assert new_tables_count() == 20
     store.reclaim(is_low=False)
-    wait_until(lambda: new_tables_count() != 20, "a compaction")
+    assert add_tables(10) == 10
+    monkeypatch.setattr(log_store, limit, 5)
+    store.reclaim(is_low=True)
+    assert add_tables(10) == 20
+    store.reclaim(is_low=False)
+    wait_until(lambda: add_tables(0) != 20, "a compaction")
     store.close()
 
 
