@@ -26,19 +26,27 @@ _END_HEADERS = 4
 #: The length in the upper three bytes and the type in the lowest, the flags, and the stream.
 _FRAME_HEADER = struct.Struct(">IBI")
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-#: The flow control window. It is never replenished, because a connection only lasts a few seconds.
+#: The defaults of HTTP/2 (RFC 9113 §6.5.2), and the id of the setting for the window of a new stream.
+_FRAME_BYTES_MAX = 16_384
+_DEFAULT_WINDOW_BYTES = 65_535
+_INITIAL_WINDOW_SIZE = 4
+_SETTING = struct.Struct(">HI")
+#: The flow control window for responses. It is never replenished, because no connection reads that much.
 _WINDOW_BYTES = 1 << 30
 #: The methods of etcd's KV service, used as `Request.names`.
 _METHODS = (b"Put", b"Range", b"Txn")
 
-#: A transaction fits into one frame of 16 KB, and has at most the 128 operations that etcd allows.
+#: A transaction ends at this size, or at the 128 operations that etcd allows.
 _TXN_BYTES = 14_000
 _TXN_PUTS_MAX = 128
 _FILL_CONNECTIONS = 32
 
 
 class GrpcConnection:
-    """An HTTP/2 connection with one single-frame request in flight, so flow control never blocks it."""
+    """An HTTP/2 connection with one request in flight.
+
+    If a request exceeds etcd's flow control windows, `receive` sends the rest as etcd extends them.
+    """
 
     def __init__(self, port: int) -> None:
         self.socket = load.open_socket(port)
@@ -46,22 +54,30 @@ class GrpcConnection:
         self._stream = -1
         self._unparsed = b""
         self._has_message = False
+        self._unsent = memoryview(b"")
+        #: The bytes that etcd still accepts on the connection, on the current stream, and on a new stream.
+        self._connection_window = _DEFAULT_WINDOW_BYTES
+        self._stream_window = _DEFAULT_WINDOW_BYTES
+        self._initial_window = _DEFAULT_WINDOW_BYTES
+        settings = _frame(_SETTINGS, 0, 0, _SETTING.pack(_INITIAL_WINDOW_SIZE, _WINDOW_BYTES))
         window = _frame(_WINDOW_UPDATE, 0, 0, _WINDOW_BYTES.to_bytes(4))
-        self.socket.sendall(_PREFACE + _frame(_SETTINGS, 0, 0, b"") + window)
+        self.socket.sendall(_PREFACE + settings + window)
 
     def send(self, request: Request) -> None:
         (method,) = request.names
         self._stream += 2
         self._has_message = False
         headers = _frame(_HEADERS, _END_HEADERS, self._stream, self._headers[method])
-        self.socket.sendall(headers + _frame(_DATA, _END_STREAM, self._stream, request.data))
+        self._unsent = memoryview(request.data)
+        self._stream_window = self._initial_window
+        self.socket.sendall(headers + self._take_data_frames())
 
     def receive(self) -> bool:
         """Return True once the response is complete. A stream that ends without a message is an error."""
         data = self._unparsed + load.read(self.socket)
         is_complete = False
         while len(data) >= _FRAME_HEADER.size:
-            length_and_kind, flags, _ = _FRAME_HEADER.unpack_from(data)
+            length_and_kind, flags, stream = _FRAME_HEADER.unpack_from(data)
             length, kind = divmod(length_and_kind, 256)
             end = _FRAME_HEADER.size + length
             if len(data) < end:
@@ -75,13 +91,44 @@ class GrpcConnection:
                 is_complete = True
             elif ends_stream or kind in (_RST_STREAM, _GOAWAY):
                 raise LoadFailed("etcd rejected a request")
-            elif kind in (_SETTINGS, _PING) and not flags & _ACK:
-                self.socket.sendall(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
+            else:
+                self._on_control_frame(kind, flags, stream, payload)
         self._unparsed = data
+        if frames := self._take_data_frames():
+            self.socket.sendall(frames)
         return is_complete
 
     def close(self) -> None:
         self.socket.close()
+
+    def _on_control_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
+        if kind == _WINDOW_UPDATE and stream == 0:
+            self._connection_window += int.from_bytes(payload)
+        elif kind == _WINDOW_UPDATE and stream == self._stream:
+            self._stream_window += int.from_bytes(payload)
+        elif kind == _PING and not flags & _ACK:
+            self.socket.sendall(_frame(_PING, _ACK, 0, payload))
+        elif kind == _SETTINGS and not flags & _ACK:
+            window = dict(_SETTING.iter_unpack(payload)).get(_INITIAL_WINDOW_SIZE, self._initial_window)
+            self._stream_window += window - self._initial_window  # RFC 9113 §6.9.2
+            self._initial_window = window
+            self.socket.sendall(_frame(_SETTINGS, _ACK, 0, b""))
+
+    def _take_data_frames(self) -> bytes:
+        """Remove as much from the unsent request as the windows allow, and return it as frames."""
+        frames = []
+        while self._unsent:
+            size_bytes = min(
+                len(self._unsent), _FRAME_BYTES_MAX, self._connection_window, self._stream_window
+            )
+            if size_bytes <= 0:
+                break
+            payload = self._unsent[:size_bytes]
+            self._unsent = self._unsent[size_bytes:]
+            self._connection_window -= size_bytes
+            self._stream_window -= size_bytes
+            frames.append(_frame(_DATA, 0 if self._unsent else _END_STREAM, self._stream, payload))
+        return b"".join(frames)
 
 
 class GrpcClient:
@@ -122,7 +169,7 @@ def _transactions(commands: Iterator[Command]) -> Iterator[list[Command]]:
         yield batch
 
 
-def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+def _frame(kind: int, flags: int, stream: int, payload: bytes | memoryview) -> bytes:
     return _FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 

@@ -13,7 +13,7 @@ from benchmarks import load
 from benchmarks.systems import etcd_grpc
 from benchmarks.systems.etcd import Etcd, post
 from benchmarks.systems.system import Deployment
-from benchmarks.workload import Keys, LoadFailed
+from benchmarks.workload import Keys, LoadFailed, value
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,11 @@ def test_range_has_the_key_alone() -> None:
 
 @pytest.mark.needs_tool("etcd")
 def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> None:
-    """The replies exceed the initial window of HTTP/2. etcd rejects duplicate keys with a status of 200."""
+    """The replies exceed the initial window of HTTP/2, as does each large request.
+
+    etcd rejects duplicate keys with a status of 200.
+    """
+    large = value(1_000_000)
     with contextlib.closing(Etcd(Deployment(tmp_path))) as etcd:
         etcd.start()
         client = etcd.client
@@ -41,6 +45,8 @@ def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> 
         with load.connected(client, port, 1) as connections:
             commands = [(b"SET", b"put", b"v" * 1000), *[(b"GET", b"put")] * 200]
             assert len(load.drive(connections, (client.encode([each]) for each in commands))) == 201
+            commands = [(b"SET", b"x", large), (b"GET", b"x")] * 3
+            assert len(load.drive(connections, (client.encode([each]) for each in commands))) == 6
             with pytest.raises(LoadFailed, match="rejected"):
                 load.drive(connections, [client.encode([(b"SET", b"twice", b"1"), (b"SET", b"twice", b"2")])])
 
@@ -50,4 +56,6 @@ def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> 
                 "range_end": base64.b64encode(b"z").decode(),
             }
             stored = post(gateway, "/v3/kv/range", everything)["kvs"]
-        assert [len(base64.b64decode(each["value"])) for each in stored] == [1000] * 321
+        *values, last = (base64.b64decode(each["value"]) for each in stored)
+        assert [len(each) for each in values] == [1000] * 321
+        assert last == large
