@@ -45,6 +45,8 @@ class Redis:
             options += ["--appendonly", "yes", "--appendfsync", appendfsync]
             # By default, the first synchronization waits 5 s for further replicas.
             options += ["--repl-diskless-sync-delay", "0"]
+            # By default, a replica that lags behind large writes is disconnected, and has to resync.
+            options += ["--client-output-buffer-limit", "replica 0 0 0"]
             # Protected mode accepts only 127.0.0.1, and no other loopback address.
             options += ["--protected-mode", "no"]
             if port != master:
