@@ -7,6 +7,7 @@
 Sections:
   applications   a command mix, job queues, SET and GET, a single client, data larger than the cache
   commands       collections and pipelines, compared with Redis only
+  values         values of 1 KB to 1 MB, in long runs that also count the bytes written to disk
   bulk           bulk load throughput, and SET latency during the load, compared with Redis only
   latency        job latency, and latency during a short bulk load, compared with Redis only
   cloud          applications with simulated disk and network latency, on ext4 and XFS; needs root
@@ -47,7 +48,7 @@ _OTHER_SYSTEMS: Mapping[str, tuple[str, Factory]] = {
     "waitaof": (WaitingRedis.name, WaitingRedis),
     "etcd": (Etcd.name, Etcd),
 }
-_DEFAULT_SECTIONS = ("applications", "commands", "pubsub", "bulk", "failover", scaling.SECTION)
+_DEFAULT_SECTIONS = ("applications", "commands", "values", "pubsub", "bulk", "failover", scaling.SECTION)
 #: The default workloads of --compare.
 _COMPARED = ("mix", "fixed-rate", "bullmq", "set-16", "large-writes", "alone-bulk", "fixed-rate-bulk")
 #: The default workloads of the `cloud` section, by file system.
@@ -102,7 +103,13 @@ def _measure(
     arguments: argparse.Namespace, factories: Mapping[str, Factory], directory: Path, results: Results
 ) -> None:
     keys = Keys(arguments.keys)
-    plan = Plan(keys=keys, rounds=arguments.rounds, seconds=arguments.seconds, starts=arguments.starts)
+    plan = Plan(
+        keys=keys,
+        rounds=arguments.rounds,
+        seconds=arguments.seconds,
+        starts=arguments.starts,
+        sustained_rounds=arguments.sustained_rounds,
+    )
     if "cloud" in arguments.section:
         _measure_in_cloud(arguments.workload, factories, directory, results, plan)
         return
@@ -117,7 +124,7 @@ def _measure(
         session.measure_workloads(factories, [each for workloads in chosen.values() for each in workloads])
     else:
         for section, workloads in chosen.items():
-            without = (WaitingRedis.name, Etcd.name) if section != "applications" else ()
+            without = (WaitingRedis.name, Etcd.name) if section not in ("applications", "values") else ()
             session.measure_workloads(
                 {name: each for name, each in factories.items() if name not in without}, workloads
             )
@@ -200,7 +207,11 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         choices=_OTHER_SYSTEMS,
         help="other systems (default: all, or none with --compare)",
     )
-    add("--rounds", type=int, help="number of runs per workload (default: 9, or 8 with --compare)")
+    add(
+        "--rounds",
+        type=int,
+        help="number of runs per workload (default: 9, 8 with --compare, 1 for long runs)",
+    )
     add("--seconds", type=float, help="duration of each run (default: 1, or 0.5 with --compare)")
     add("--starts", type=int, help="times to start each system (default: rounds / 3, or 1 with --compare)")
     add("--rate", type=float, default=0, help="fixed arrival rate (default: half the first build's capacity)")
@@ -221,6 +232,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     if arguments.nodes == 1 and (not arguments.compare or arguments.against or "failover" in sections):
         parser.error("--nodes 1 requires --compare, and cannot be combined with --against or `failover`")
 
+    parser.set_defaults(sustained_rounds=arguments.rounds or 1)
     if arguments.compare:
         parser.set_defaults(against=[], rounds=8, seconds=0.5, starts=1)
     else:

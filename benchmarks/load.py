@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import random
 import select
 import socket
@@ -28,6 +29,8 @@ from tests.support.wire import LOOPBACK, packed
 WARM_UP_SHARE = 0.25
 #: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
 _PREPARED_OPERATIONS_MAX = 500_000
+#: A sustained run ends after this time, even if it has requests left.
+_SUSTAINED_SECONDS_MAX = 40
 _READ_BYTES = 1 << 16
 #: The pipeline depth for loading keys. Loading uses one connection, because the server would interleave
 #: several connections in small batches.
@@ -167,6 +170,24 @@ def warmed_up(
             began = time.perf_counter()
             latencies = drive(connections, prepared, seconds=seconds)
             return Outcome.of(latencies, seconds=time.perf_counter() - began, pipeline=workload.pipeline)
+
+        yield WarmClients(run, time.process_time)
+
+
+@contextlib.contextmanager
+def sustained(client: Client, port: int, workload: Workload, keys: Keys) -> Iterator[WarmClients]:
+    """Like `warmed_up`, but for a run that writes `workload.overwrites` times its dataset.
+
+    There is no warm-up, because its bytes would count as disk writes of the run.
+    """
+    count = math.ceil(workload.overwrites * keys.values_count(workload.value_bytes))
+    prepared = list(map(client.encode, itertools.islice(workload.draw(keys), count)))
+    with connected(client, port, workload.connections) as connections:
+
+        def run() -> Outcome:
+            began = time.perf_counter()
+            latencies = drive(connections, prepared, seconds=_SUSTAINED_SECONDS_MAX)
+            return Outcome.of(latencies, seconds=time.perf_counter() - began)
 
         yield WarmClients(run, time.process_time)
 

@@ -34,6 +34,7 @@ REGION = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DO
 #: Clients that use this fraction of a core may be the bottleneck, because they share cores with the servers.
 _CLIENTS_BUSY_CORES = 0.8
 _BUSY_NOTE = "† The clients used most of a core or more, and may have been the bottleneck."
+_UNCOUNTED_NOTE = "Disk writes are unavailable: the kernel does not count them here, for example on tmpfs."
 EMPTY = "-"
 _LINE_LENGTH = 120
 
@@ -71,7 +72,8 @@ def comparison(results: Results) -> str:
         "p99 (ms)": lambda run: run.outcome.p99_ms,
     }
     baseline = results.systems[0]
-    rows = [["Workload", "Build", "Rounds", *metrics]]
+    has_disk_column = any(run.write_amplification for run in results.runs)
+    rows = [["Workload", "Build", "Rounds", *metrics, *["Disk bytes per byte"] * has_disk_column]]
     for workload in WORKLOADS:
         for system in results.systems:
             if not (runs := results.of(system, workload)):
@@ -86,6 +88,8 @@ def comparison(results: Results) -> str:
                     low, _, high = statistics.quantiles(ratios, method="inclusive")
                     cell += f" ({low:.2f} to {high:.2f})"
                 row.append(cell)
+            if has_disk_column:
+                row.append(_amplification_cell(runs))
             if _is_limited_by_clients(runs):
                 row[1] += " †"
             rows.append(row)
@@ -136,6 +140,8 @@ def _label(workload: Workload) -> str:
     """Return the row label of a workload in a summary table: its title and unit."""
     if _is_latency_workload(workload):
         return f"{workload.title} (p50 / p99, ms)"
+    if workload.value_bytes:
+        return f"{workload.title} (MB/s)"
     return f"{workload.title} ({'jobs' if workload.library else 'ops'}/s)"
 
 
@@ -149,10 +155,16 @@ def _is_limited_by_clients(runs: Sequence[Run]) -> bool:
     return statistics.median(run.client_cores for run in runs) >= _CLIENTS_BUSY_CORES
 
 
-def _rate_cell(runs: Sequence[Run]) -> str:
-    """Return the median rate, marked if the clients may have limited it."""
-    rate = rounded(statistics.median(run.outcome.per_second for run in runs))
+def _rate_cell(runs: Sequence[Run], value_bytes: int = 0) -> str:
+    """Return the median rate, marked if the clients may have limited it. In MB/s with `value_bytes`."""
+    per_second = statistics.median(run.outcome.per_second for run in runs)
+    rate = rounded(per_second * value_bytes / 1e6 if value_bytes else per_second)
     return f"{rate} †" if _is_limited_by_clients(runs) else rate
+
+
+def _amplification_cell(runs: Sequence[Run]) -> str:
+    found = [run.write_amplification for run in runs if run.write_amplification]
+    return f"{statistics.median(found):.1f}" if found else EMPTY
 
 
 def latencies(outcomes: Sequence[Outcome]) -> str:
@@ -195,8 +207,10 @@ def _summary(results: Results, workloads: Sequence[Workload]) -> str:
         if _is_latency_workload(workload):
             cells = [latencies([run.outcome for run in runs]) if runs else EMPTY for runs in columns]
         else:
-            cells = [_rate_cell(runs) if runs else EMPTY for runs in columns]
+            cells = [_rate_cell(runs, workload.value_bytes) if runs else EMPTY for runs in columns]
         rows.append([_label(workload), *cells])
+        if workload.is_sustained:
+            rows.append([f"{workload.title} (disk bytes per byte)", *map(_amplification_cell, columns)])
         if workload is APPLICATION_MIX:
             cells = [_leader_cell(runs) if runs else EMPTY for runs in columns]
             rows.append([f"{workload.title} (leader CPU, µs/op)", *cells])
@@ -211,6 +225,9 @@ def _with_notes(text: str, results: Results, workloads: Sequence[Workload]) -> s
     notes = [_BUSY_NOTE] if "†" in text else []
     if results.arrival_rate and any(workload.is_open_loop for workload in workloads):
         notes.append(f"The fixed rate is {rounded(results.arrival_rate)} requests per second.")
+    sustained = {workload.name for workload in workloads if workload.is_sustained}
+    if any(run.workload in sustained and run.write_amplification is None for run in results.runs):
+        notes.append(_UNCOUNTED_NOTE)
     names = {workload.name for workload in workloads}
     if gaps := [gap for gap in results.gaps if gap.workload in names]:
         notes.append(" ".join(["Empty cells:", *dict.fromkeys(gap.reason for gap in gaps)]))

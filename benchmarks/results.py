@@ -51,6 +51,9 @@ class Run:
     client_cores: float
     #: Write requests to the leader's disk, per operation. Only simulated disks count them.
     device_writes: float = 0.0
+    #: Bytes written to an average node's disk per byte of values. None unless the workload is sustained and
+    #: the kernel counts them.
+    write_amplification: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,14 +9,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from benchmarks import bulk, durability, jobs, load
 from benchmarks.cloud import series
 from benchmarks.cloud.machines import PEER_HOST, Machines
 from benchmarks.failover import failover_seconds
-from benchmarks.process_counters import cpu_seconds, wait_until_idle
+from benchmarks.process_counters import cpu_seconds, settled_written_bytes, wait_until_idle
 from benchmarks.results import Gap, Results, Run
 from benchmarks.systems.system import Deployment, Member, System
 from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Command, Keys, LoadFailed, Unsupported, Workload
@@ -45,6 +45,8 @@ class Plan:
     #: How often the systems are started over the course of the rounds. A Python process can stay 10% slower
     #: than an identical one for its lifetime, which more rounds without a restart would not average out.
     starts: int = 1
+    #: Replaces `rounds` for sustained workloads, whose runs are much longer.
+    sustained_rounds: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,10 +73,15 @@ class Session:
         """Measure each workload on each system in each round. Raises NotDurable.
 
         Data larger than the cache is slow to load, so those workloads run without restarts between rounds.
+        Each round of a sustained workload starts new systems, so that no other data is compacted.
         """
         plan = self._plan
+        for workload in (each for each in workloads if each.is_sustained):
+            for number in range(1, plan.sustained_rounds + 1):
+                with self._running(factories, [workload]) as started:
+                    self._measure_interleaved(started, workload, range(number, number + 1))
         rounds = range(1, plan.rounds + 1)
-        if usual := [workload for workload in workloads if not workload.has_small_cache]:
+        if usual := [each for each in workloads if not each.has_small_cache and not each.is_sustained]:
             for start in range(plan.starts):
                 first = start * plan.rounds // plan.starts
                 end = (start + 1) * plan.rounds // plan.starts
@@ -196,14 +203,27 @@ class Session:
             members = system.members()
             if any(follower.port in self._queues for follower in members[1:]):
                 self._stop_queues()  # the worker at a former leader would take jobs from the new worker
+            run_once = self._run_sustained if workload.is_sustained else self._run
             try:
                 with self._latency():
-                    run = self._run(system, members, workload, round_number)
+                    run = run_once(system, members, workload, round_number)
             finally:
                 wait_until_idle([member.pid for member in members])  # the next system gets the whole machine
             if system.members()[0].pid == members[0].pid:
                 return run
         raise LoadFailed(f"the leader changed during all {_TRIES} attempts")
+
+    def _run_sustained(
+        self, system: System, members: list[Member], workload: Workload, round_number: int
+    ) -> Run:
+        """Like `_run`, but also count the disk writes, including those that follow the last reply."""
+        pids = [member.pid for member in members]
+        before = settled_written_bytes(pids)
+        run = self._run(system, members, workload, round_number)
+        node_bytes = (settled_written_bytes(pids) - before) / len(pids)
+        if node_bytes <= 0:
+            return run
+        return replace(run, write_amplification=node_bytes / (run.outcome.count * workload.value_bytes))
 
     def _run(self, system: System, members: list[Member], workload: Workload, round_number: int) -> Run:
         leader = members[0]
@@ -235,6 +255,8 @@ class Session:
         seconds = self._plan.seconds
         if workload.library:
             return nullcontext(self._queue(workload, port).clients(workload.connections, seconds=seconds))
+        if workload.is_sustained:
+            return load.sustained(client, port, workload, keys)
         arrivals = None
         if workload.is_open_loop:  # in one round, all systems get the same arrival times
             arrivals = load.poisson_arrivals(self._results.arrival_rate, seed=round_number)

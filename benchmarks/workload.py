@@ -19,6 +19,10 @@ _SMALL = 10
 _FILL_COMMANDS = 20
 _ADDED_AT_ONCE_MAX = 5000
 _LARGE_VALUE_BYTES = 1000
+#: The datasets of the `values` section, in bytes per `Keys.count`: 128 MB for writes, and a tenth of that for
+#: reads, so that they are served from the cache.
+_WRITTEN_DATA_BYTES = 1280
+_READ_DATA_BYTES = 128
 BULK_KEY = b"bulk"
 #: A rate limiter.
 _SCRIPT = b"local n = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], ARGV[1]) return n"
@@ -47,6 +51,10 @@ class Keys:
     @property
     def _long_count(self) -> int:
         return self.count * 16 // 5
+
+    def values_count(self, value_bytes: int, data_bytes: int = _WRITTEN_DATA_BYTES) -> int:
+        """Return the number of values of this size in a dataset of `data_bytes` per `count`."""
+        return math.ceil(self.count * data_bytes / value_bytes)
 
     def any(self, prefix: bytes) -> bytes:
         return name(prefix, _below(self.count))
@@ -150,6 +158,22 @@ class Operation:
     data: Callable[[Keys], Iterator[Command]] | None = None
 
 
+def _on_values(command: bytes, value_bytes: int) -> Operation:
+    """Return a GET or SET of values of this size, which has a dataset of its own."""
+    prefix = b"%b-%d" % (command.lower(), value_bytes)
+    data_bytes = _READ_DATA_BYTES if command == b"GET" else _WRITTEN_DATA_BYTES
+
+    def values(keys: Keys) -> Iterator[Command]:
+        for number in range(keys.values_count(value_bytes, data_bytes)):
+            yield b"SET", name(prefix, number), value(value_bytes)
+
+    def draw(keys: Keys) -> list[Command]:
+        key = name(prefix, _below(keys.values_count(value_bytes, data_bytes)))
+        return [(command, key) if command == b"GET" else (command, key, value(value_bytes))]
+
+    return Operation(draw, values)
+
+
 OPERATIONS = {
     "get": Operation(lambda keys: [(b"GET", keys.any(b"key"))], Keys.strings),
     "set": Operation(lambda keys: [(b"SET", keys.any(b"key"), value())], Keys.strings),
@@ -157,6 +181,10 @@ OPERATIONS = {
     "set long": Operation(
         lambda keys: [(b"SET", keys.any_long(), value(_LARGE_VALUE_BYTES))], Keys.long_strings
     ),
+    "set 1k": _on_values(b"SET", 1000),
+    "set 100k": _on_values(b"SET", 100_000),
+    "set 1m": _on_values(b"SET", 1_000_000),
+    "get 100k": _on_values(b"GET", 100_000),
     "get session": Operation(lambda keys: [(b"GET", keys.any(b"session"))], Keys.sessions),
     "set session": Operation(
         lambda keys: [(b"SET", keys.any(b"session"), value(), b"EX", b"3600")], Keys.sessions
@@ -214,6 +242,15 @@ class Workload:
     bulk_share: float = 1.0
     #: True if requests arrive at a fixed rate, whether or not earlier ones have completed.
     is_open_loop: bool = False
+    #: If set, the size of the mix's values. Throughput is then reported in MB/s.
+    value_bytes: int = 0
+    #: If set, a run writes this multiple of its dataset, so that it includes flushes and compactions.
+    overwrites: float = 0.0
+
+    @property
+    def is_sustained(self) -> bool:
+        """True if a run is bounded by `overwrites`, and the bytes written to disk are measured."""
+        return self.overwrites > 0
 
     def draw(self, keys: Keys) -> Iterator[list[Command]]:
         """Yield an endless sequence of random pipelines."""
@@ -266,6 +303,14 @@ SECTIONS = {
         Workload("lpush-16", "Pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
         Workload("zadd-16", "Pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
         Workload("xadd-16", "Pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
+    ),
+    "values": (
+        Workload("set-1k", "SET, 1 KB", {"set 1k": 1}, connections=16, value_bytes=1000, overwrites=1.5),
+        Workload(
+            "set-100k", "SET, 100 KB", {"set 100k": 1}, connections=16, value_bytes=100_000, overwrites=3
+        ),
+        Workload("set-1m", "SET, 1 MB", {"set 1m": 1}, connections=16, value_bytes=1_000_000, overwrites=3),
+        Workload("get-100k", "GET, 100 KB", {"get 100k": 1}, connections=16, value_bytes=100_000),
     ),
     "pubsub": (
         Workload("publish", "PUBLISH", {"publish": 1}),

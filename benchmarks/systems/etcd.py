@@ -22,7 +22,7 @@ from tests.support.wire import LOOPBACK
 _UNSAFE = ("unsafe-no-fsync", "ETCD_UNSAFE_NO_FSYNC")
 _QUOTA_BYTES = 8 << 30
 _NODE_COUNT = 3
-_OPERATIONS = frozenset(("get", "set", "get long", "set long"))
+_OPERATIONS = frozenset(("get", "set", "get long", "set long", "get 100k", "set 1k", "set 100k", "set 1m"))
 #: The timeout of a write attempt. A member without a leader blocks a write for 7 s, longer than an election
 #: takes, and then rejects it, so retrying succeeds sooner.
 _TRY_SECONDS = 0.2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -59,6 +60,23 @@ def test_table_explains_its_marks_and_empty_cells() -> None:
         "",
         "Measured here.",
     ]
+
+
+def test_values_are_reported_in_megabytes_with_their_disk_writes() -> None:
+    counted = replace(run_of("raftkv", "set-100k", 220), write_amplification=3.84)
+    runs = [counted, run_of("etcd", "set-100k", 280), run_of("raftkv", "get-100k", 4000)]
+    results = Results(["raftkv", "etcd"], "Measured here.", runs=runs)
+    assert report.parts_of(results)["values"].splitlines()[2:] == [
+        "| SET, 100 KB (MB/s) | 22.0 | 28.0 |",
+        "| SET, 100 KB (disk bytes per byte) | 3.8 | - |",
+        "| GET, 100 KB (MB/s) | 400 | - |",
+        "",
+        "Disk writes are unavailable: the kernel does not count them here, for example on tmpfs.",
+        "",
+        "Measured here.",
+    ]
+    compared = report.rows_of(report.comparison(results))
+    assert [row[-1] for row in compared] == ["Disk bytes per byte", "3.8", "-", "-"]
 
 
 def test_tables_fit_the_lines_of_the_documentation() -> None:
@@ -125,6 +143,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
         "cloud",
         "cloud-disks",
         "commands",
+        "values",
         "sweep",
         "pubsub",
         "bulk",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import os
 import sys
 from pathlib import Path
 
 import pytest
 
 from benchmarks.__main__ import main
+from benchmarks.process_counters import written_bytes
 from benchmarks.workload import SECTIONS
 from tests.integration.benchmarks.running import results_of
 from tests.support.cluster import SOURCE
@@ -41,6 +43,23 @@ def test_builds_are_interleaved_each_on_its_own_python(tmp_path_factory: pytest.
     capacities = [run["outcome"]["per_second"] for run in results["runs"][:4] if run["system"] == "a"]
     assert results["arrival_rate"] == pytest.approx(sum(capacities) / 4)
     assert python.with_suffix(".calls").read_text().split() == ["--version", "serve"]
+
+
+def test_sustained_run_overwrites_its_dataset_and_counts_disk_writes(tmp_path: Path) -> None:
+    """The dataset has 128 values. The amplification can be below 1 if writes to one key share a batch."""
+    before = written_bytes(os.getpid())
+    probe = tmp_path / "probe"
+    probe.write_bytes(b"x")
+    is_counted = written_bytes(os.getpid()) > before
+    probe.unlink()
+
+    options = f"--compare {SOURCE} --nodes 1 --workload set-1k"
+    (run,) = results_of(tmp_path, options)["runs"]
+    assert run["outcome"]["count"] == 192
+    if is_counted:
+        assert run["write_amplification"] > 0.5
+    else:
+        assert run["write_amplification"] is None
 
 
 def test_build_that_would_run_interpreted_is_not_measured_as_compiled(tmp_path: Path) -> None:
