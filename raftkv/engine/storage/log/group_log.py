@@ -26,7 +26,6 @@ from raftkv.engine.storage.log.rows import (
     boundary_row,
     entry_key,
     entry_of,
-    entry_row,
     hard_state_of,
     hard_state_row,
     index_of,
@@ -99,11 +98,10 @@ class GroupLog:
         if entries:
             self._check_fits(entries)
             for entry in entries:
-                batch.put(ENTRIES_FIRST + entry.index.to_bytes(8, "big"), entry_row(entry))
                 self.appended_bytes += len(entry.payload) + ENTRY_HEADER_BYTES
             if entries[-1].index < self.last_index:
                 self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
-        self._writes.write(batch)
+        self._writes.write(batch, entries)
         if hard_state is not None:
             self.hard_state = hard_state
         if entries:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -11,8 +11,9 @@ from rocksdict import Rdict, WriteBatch, WriteOptions
 
 from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, failure_of
 from raftkv.engine.storage.log.integrity import SYNCED_FILE
-from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row
+from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row, entry_key, entry_row
 from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.raft.types import Entry
 
 
 class LogWrites:
@@ -36,11 +37,13 @@ class LogWrites:
         self._marked_count = 0
         self._durably_marked_count = 0
 
-    def write(self, batch: WriteBatch) -> None:
-        """Write a batch without syncing it. Raises StorageFailure."""
+    def write(self, batch: WriteBatch, entries: Sequence[Entry] = ()) -> None:
+        """Write a batch and `entries` atomically, without syncing them. Raises StorageFailure."""
         self._raise_failure()
-        count = self._written_count + len(batch) + 1
+        count = self._written_count + len(batch) + len(entries) + 1
         batch.put(COUNT_KEY, count_row(count))
+        for entry in entries:  # last, because a batch that grows after a large row copies that row
+            batch.put(entry_key(entry.index), entry_row(entry))
         try:
             self.database.write(batch, self._options)
         except Exception as error:
