@@ -15,8 +15,8 @@ from raftkv.engine.system import open_memory_gauge
 #: mallopt parameters: the minimum size of an mmap allocation, and the free space kept at the top of a heap.
 _M_MMAP_THRESHOLD: Final = -3
 _M_TRIM_THRESHOLD: Final = -1
-#: The memory from which a node counts as large. It includes a decimal limit of 2 GB.
-_LARGE_MEMORY_MIN: Final = 1900 << 20
+#: A node with this much memory reuses large blocks. A container limit of `2G`, which is decimal, qualifies.
+_LARGE_NODE_BYTES_MIN: Final = 1900 << 20
 
 
 class Allocator:
@@ -29,7 +29,7 @@ class Allocator:
         #: The resident memory after the last trim.
         self._trimmed_bytes = 0
         if self._is_glibc:
-            mmap_bytes_min = 32 << 20 if memory >= _LARGE_MEMORY_MIN else 2 << 20
+            mmap_bytes_min = 32 << 20 if memory >= _LARGE_NODE_BYTES_MIN else 2 << 20
             self._libc.mallopt(_M_MMAP_THRESHOLD, mmap_bytes_min)
             self._libc.mallopt(_M_TRIM_THRESHOLD, 4 * mmap_bytes_min)
 

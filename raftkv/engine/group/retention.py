@@ -46,10 +46,12 @@ _ACTIVE_BYTES_MIN: Final = 1 << 30
 #: A long log is dropped in steps of this size. RocksDB frees no space until it has read all entries of a
 #: step, and the other log stores delete them in a transaction that delays new entries.
 _STEP_BYTES: Final = 64 << 20
-#: Freeing the space of dropped entries rewrites the remaining ones, so it is worth waiting for more: for this
-#: long, or until the log takes this size or share of the spare disk space, including the dropped entries.
+#: Freeing the space of dropped entries rewrites the remaining ones, so a short log is reclaimed this rarely.
 _RECLAIM_NS: Final = 30_000_000_000
+#: A log of this size, including its dropped entries, is reclaimed without waiting. It is ten times the
+#: default `log_tail_bytes`, so about a tenth of the entries are rewritten.
 _RECLAIM_BYTES: Final = 320 << 20
+#: On a small disk, that size is at most `retention_bytes_max` divided by this.
 _RECLAIM_SPACE_DIVISOR: Final = 4
 #: A segment grows until it holds about the log's size divided by this, which keeps their number small.
 _SEGMENTS_COUNT: Final = 128

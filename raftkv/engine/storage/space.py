@@ -17,7 +17,8 @@ thresholds. To prevent flapping, a pressure level clears only a quarter of the f
 Log retention must not cause writes to be rejected. Retained entries may take half of the space that would
 otherwise be free above `free_bytes_min`, so they are dropped gradually as the disk fills up. If free space
 drops suddenly, they count as available for compaction, which waits until their space is reclaimed.
-So do the old files that the view of the consistency check pins: it ends soon if a compaction must wait.
+Old files that the consistency check pins also count as available, because the check finishes its range
+without pauses when a compaction needs the space.
 
 A single large write could cross all of these thresholds, so its size is limited to what fits above FULL.
 

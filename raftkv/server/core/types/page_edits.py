@@ -88,7 +88,7 @@ def put_element(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tup
 def put_field(row: bytes, count: int, element: tuple[bytes, Any, bool]) -> tuple[bytes, int, Any]:
     """Set or remove a hash field like `put_element`, but return b"" in place of its old value."""
     row, count, before = put_element(row, count, element)
-    return row, count, before and b""
+    return row, count, None if before is None else b""
 
 
 def remove_scored(row: bytes, count: int, name: bytes) -> tuple[bytes, int, Any]:

@@ -235,8 +235,9 @@ class _GeoSearch:
     def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_GeoMatch]]:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
+        # These only enforce the reply limit. `held` counts the first COUNT matches. After that, their number
+        # stops growing, but longer names may replace them, which `names` counts.
         held = ReplyBuilder(keyspace, SORTED_ITEM_BYTES)
-        # Once there are COUNT matches, their number stops growing, but longer names may replace them.
         names = ReplyBuilder(keyspace)
         bounds = self.area.bounds()
         matches: list[_GeoMatch] = []
