@@ -47,7 +47,7 @@ def flip_bit(log: Path, source: random.Random) -> int | None:
     """
     content = bytearray(log.read_bytes())
     row = count_row(read_synced_count(log.parent))
-    synced_end = content.find(COUNT_KEY + bytes([len(row)]) + row)  # the last row of the last synced batch
+    synced_end = content.find(COUNT_KEY + bytes([len(row)]) + row)  # in the last synced batch
     records = [(pos, length) for pos, length in _records(content) if length and pos < synced_end]
     if not records:
         return None
