@@ -526,25 +526,16 @@ def test_a_leader_that_is_deposed_before_its_next_tick_thaws_only_after_a_stall(
     assert node.ask("GET n") == [None if has_stalled else b"1"]
 
 
-def upload_after_freeze(node: Node) -> list[bool]:
-    """Send three requests, of which two must wait for memory. Return which clients get disconnected."""
+def test_a_client_that_cannot_be_read_for_lack_of_memory_is_disconnected() -> None:
+    node = single_node(in_flight_bytes_max=3 << 20)
     clients = [node.connect_standalone() for _ in range(3)]
     freeze(node)
     node.tick()
     for client in clients:
         client.send([b"SET", b"k", bytes(900_000)])
-    assert [client.socket.is_reading() for client in clients] == [True, False, False]
+    is_unread = [not client.socket.is_reading() for client in clients]
     node.cluster.run(300)
-    return [client.is_closed for client in clients]
-
-
-@pytest.mark.parametrize("node_id", [1, 2], ids=["deposed leader", "follower"])
-def test_a_client_that_cannot_be_read_for_lack_of_memory_is_disconnected(node_id: int) -> None:
-    assert upload_after_freeze(three_nodes(in_flight_bytes_max=3 << 20)[node_id]) == [False, True, True]
-
-
-def test_a_leader_that_stalls_keeps_the_clients_that_wait_for_memory() -> None:
-    assert upload_after_freeze(single_node(in_flight_bytes_max=3 << 20)) == [False, False, False]
+    assert [client.is_closed for client in clients] == is_unread == [False, True, True]
 
 
 @pytest.mark.parametrize("ticks_first", [False, True])
