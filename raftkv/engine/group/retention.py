@@ -48,9 +48,9 @@ _ACTIVE_BYTES_MIN: Final = 1 << 30
 _STEP_BYTES: Final = 64 << 20
 #: Freeing the space of dropped entries rewrites the remaining ones, so a short log is reclaimed this rarely.
 _RECLAIM_NS: Final = 30_000_000_000
-#: A log of this size, including its dropped entries, is reclaimed without waiting. It is ten times the
-#: default `log_tail_bytes`, so about a tenth of the entries are rewritten.
-_RECLAIM_BYTES: Final = 320 << 20
+#: A log of this many `write_buffer_bytes`, or an eighth of the memory, is compacted without waiting. Reading
+#: or compacting it holds one entry of each uncompacted table in memory, and an entry can fill a whole table.
+_SHORT_LOG_BUFFERS_COUNT: Final = 4
 #: On a small disk, that size is at most `retention_bytes_max` divided by this.
 _RECLAIM_SPACE_DIVISOR: Final = 4
 #: A segment grows until it holds about the log's size divided by this, which keeps their number small.
@@ -106,10 +106,14 @@ class LogRetention:
         """Once a second, drop unneeded entries, and free their space if due. Raises StorageFailure."""
         if self._second.maybe_advance() and not self._is_reclaiming:
             self._maybe_drop()
-            stored_bytes = self._log.appended_bytes - self._reclaimed_offset
-            bytes_max = min(_RECLAIM_BYTES, self._disks.space.retention_bytes_max // _RECLAIM_SPACE_DIVISOR)
-            if stored_bytes >= bytes_max or self._clock.now_ns() >= self._reclaim_due_ns:
+            if self._is_long(self._reclaimed_offset) or self._clock.now_ns() >= self._reclaim_due_ns:
                 self._reclaim()  # also retries what failed earlier for lack of space
+
+    def _is_long(self, first_offset: int) -> bool:
+        """True if the entries since `first_offset` are too many to leave uncompacted, for memory or disk."""
+        memory_bytes_max = _SHORT_LOG_BUFFERS_COUNT * self._settings.config.write_buffer_bytes
+        disk_bytes_max = self._disks.space.retention_bytes_max // _RECLAIM_SPACE_DIVISOR
+        return self._log.appended_bytes - first_offset >= min(memory_bytes_max, disk_bytes_max)
 
     def drop_all(self, keep_count: int = 0) -> int:
         """Compact the log, keeping the last `keep_count` entries and any that a backup or snapshot needs.
@@ -178,7 +182,8 @@ class LogRetention:
         self._is_reclaiming = True
         self._reclaim_due_ns = self._clock.now_ns() + _RECLAIM_NS
         self._reclaimed_offset = self._segments.first_offset
-        reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_low)
+        is_long = self._is_long(self._reclaimed_offset)
+        reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_low, is_long)
         self._reclaimer.submit(reclaim, self._on_reclaimed)
 
     def _on_reclaimed(self, _result: None) -> None:

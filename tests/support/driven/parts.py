@@ -130,7 +130,7 @@ class DrivenDisk(MemoryLog):
     def sync_marker(self) -> None:
         """Do nothing: there are no files."""
 
-    def reclaim(self, _is_low: bool = False) -> None:
+    def reclaim(self, _is_low: bool = False, _is_long: bool = False) -> None:
         """Do nothing: the log uses no disk space."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:

@@ -200,7 +200,7 @@ class BufferedLog:
     def sync_marker(self) -> None:
         """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
-    def reclaim(self, _is_low: bool = False) -> None:
+    def reclaim(self, _is_low: bool = False, _is_long: bool = False) -> None:
         """Delete compacted entries now instead of at the next sync. Raises StorageFailure on I/O errors."""
         with self._write_lock:
             if self._stored_boundary != self.boundary and not self._is_closed:

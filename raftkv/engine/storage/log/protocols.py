@@ -37,11 +37,11 @@ class AnyLogStore(Protocol):
     def sync_marker(self) -> None:
         """Fsync the log position saved by `mark_synced`. May run on a thread. Raises StorageFailure."""
 
-    def reclaim(self, is_low: bool = False, /) -> None:
+    def reclaim(self, is_low: bool = False, is_long: bool = False, /) -> None:
         """Free the disk space of compacted entries. Blocks; may run on a thread.
 
-        If `is_low`, the disk is nearly full, so background work that needs space may be paused. Raises
-        StorageFailure on an I/O error.
+        If `is_low`, the disk is nearly full, so background work that needs space may be paused. Unless
+        the log `is_long`, such work is not needed. Raises StorageFailure on an I/O error.
         """
 
     def size_bytes(self) -> int:

@@ -50,10 +50,10 @@ class Group:
         self.matched_index = self.replicated_index = 1 << 60
         self.state_bytes = 0
         self.retention_bytes_max = 1 << 40
-        self.is_low = False
+        self.is_low = self.is_long = False
         #: The log's first index at each call of `reclaim`.
         self.reclaims: list[int] = []
-        self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
+        self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10, write_buffer_bytes=1 << 20))
         self.clock = DrivenClock()
         self.retention = LogRetention(
             self,
@@ -77,7 +77,8 @@ class Group:
     def size_bytes(self) -> int:
         return 100 * (self.entries.last_index + 1 - self.entries.first_index)
 
-    def reclaim(self, _is_low: bool) -> None:
+    def reclaim(self, _is_low: bool, is_long: bool) -> None:
+        self.is_long = is_long
         self.reclaims.append(self.entries.first_index)
 
     def start_worker(self, _name: str) -> Group:
@@ -271,14 +272,13 @@ def test_a_long_log_is_dropped_and_freed_step_by_step(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize(
     ("spare_bytes", "written_count", "seconds"),
-    [(1 << 40, 0, 30), (1 << 40, 1000, 10), (2_000_000, 1000, 5), (0, 0, 1)],
+    [(1 << 40, 0, 30), (1 << 40, 4200, 10), (2_000_000, 1000, 5), (0, 0, 1)],
     ids=["idle", "busy", "little space", "no space"],
 )
 def test_space_is_reclaimed_after_a_time_or_a_size_that_shrinks_with_the_free_space(
-    monkeypatch: pytest.MonkeyPatch, spare_bytes: int, written_count: int, seconds: int
+    spare_bytes: int, written_count: int, seconds: int
 ) -> None:
     """Each reclaim rewrites the remaining entries. It is repeated, because it may have lacked space."""
-    monkeypatch.setattr(retention, "_RECLAIM_BYTES", 1_000_000)
     group = Group()
     group.retention_bytes_max = spare_bytes
     group.pass_second()
@@ -288,6 +288,16 @@ def test_space_is_reclaimed_after_a_time_or_a_size_that_shrinks_with_the_free_sp
         group.pass_second()
         counts.append(len(group.reclaims))
     assert counts == [1] * (seconds - 1) + [2]
+
+
+def test_a_retained_log_is_compacted_before_its_tables_outgrow_the_memory() -> None:
+    """A read holds one entry of each uncompacted table, however small compression makes the files."""
+    group = Group()
+    group.snapshot_index = 0
+    for last_index, is_long in (40_000, False), (43_000, True):
+        group.flush_at(last_index)
+        group.pass_second()
+        assert group.is_long is is_long
 
 
 def test_a_requested_compaction_frees_its_space_within_a_second() -> None:

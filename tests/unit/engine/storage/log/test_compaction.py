@@ -226,9 +226,9 @@ def test_a_log_that_is_larger_than_the_free_space_can_shrink(
     store.close()
 
 
-@pytest.mark.parametrize("limit", ["_SHORT_TABLES_MAX", "_SHORT_BYTES_MAX"])
+@pytest.mark.parametrize("is_long", [True, False], ids=["many bytes", "many tables"])
 def test_only_a_long_log_on_a_disk_with_space_is_compacted_automatically(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_long: bool
 ) -> None:
     """Such a compaction copies all entries, however little space is left or how soon they are dropped."""
     store = LogStore(tmp_path, create=True)
@@ -243,10 +243,11 @@ def test_only_a_long_log_on_a_disk_with_space_is_compacted_automatically(
 
     store.reclaim(is_low=False)
     assert add_tables(10) == 10
-    monkeypatch.setattr(log_store, limit, 5)
-    store.reclaim(is_low=True)
+    if not is_long:
+        monkeypatch.setattr(log_store, "_LEVEL_0_FILES_MAX", 5)
+    store.reclaim(is_low=True, is_long=is_long)
     assert add_tables(10) == 20
-    store.reclaim(is_low=False)
+    store.reclaim(is_low=False, is_long=is_long)
     wait_until(lambda: add_tables(0) != 20, "a compaction")
     store.close()
 
