@@ -91,6 +91,8 @@ class LogRetention:
         #: When the next reclaim is due, and `Segments.first_offset` at the last one.
         self._reclaim_due_ns = 0
         self._reclaimed_offset = 0
+        #: The log counts as long until then. Each change costs RocksDB an fsync that holds the GIL.
+        self._long_until_ns = 0
 
     @property
     def first_index(self) -> int:
@@ -182,7 +184,9 @@ class LogRetention:
         self._is_reclaiming = True
         self._reclaim_due_ns = self._clock.now_ns() + _RECLAIM_NS
         self._reclaimed_offset = self._segments.first_offset
-        is_long = self._is_long(self._reclaimed_offset)
+        if self._is_long(self._reclaimed_offset):
+            self._long_until_ns = self._reclaim_due_ns
+        is_long = self._clock.now_ns() < self._long_until_ns
         reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_low, is_long)
         self._reclaimer.submit(reclaim, self._on_reclaimed)
 

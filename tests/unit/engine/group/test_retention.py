@@ -299,6 +299,14 @@ def test_a_retained_log_is_compacted_before_its_tables_outgrow_the_memory() -> N
         group.pass_second()
         assert group.is_long is is_long
 
+    group.snapshot_index = None
+    states = []
+    for _ in range(40):
+        group.flush_at(group.entries.last_index + 100)
+        group.pass_second()
+        states.append(group.is_long)
+    assert states == [True] * 30 + [False] * 10, "it must not change with every flush"
+
 
 def test_a_requested_compaction_frees_its_space_within_a_second() -> None:
     group = Group()
