@@ -111,7 +111,7 @@ MUTANTS = (
     ),
     Mutant(
         "a_sole_voter_stays_marked",
-        edited(CorruptionCheck._lead, " or state.differing", ""),
+        edited(CorruptionCheck._lead, " or has_marks", ""),
         killed_by=f"{_NODES}::test_the_last_member_loses_its_mark",
     ),
     Mutant(

@@ -72,7 +72,7 @@ MUTANTS = (
     ),
     Mutant(
         "hash_write_keeps_the_old_values",
-        edited(Hash.put_all, 'before and b""', "before"),
+        edited(Hash.put_all, 'None if before is None else b""', "before"),
         killed_by=f"{_PEAK}[hash: HDEL k [$]]",
         failure=_TOO_MUCH,
     ),

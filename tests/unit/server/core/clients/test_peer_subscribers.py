@@ -7,8 +7,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 from raftkv.raft.types import Busy
+from raftkv.server.core.clients.turns import ConsumersReport
 from tests.support.driven.cluster import Node, three_nodes
 
 
@@ -128,7 +130,8 @@ def test_nothing_is_reported_without_subscribers() -> None:
     cluster[2].ask("CLIENT KILL TYPE pubsub")
     assert in_script(cluster[1], "PUBLISH c m") == 0
     cluster[2].server.on_second()
-    assert cluster.published == []
+    idle_consumers = msgpack.encode(ConsumersReport(0, [], []))  # every follower sends this
+    assert [body for _, _, body in cluster.published] == [idle_consumers]
 
 
 def test_changes_do_not_pile_up_for_a_stopped_peer(monkeypatch: pytest.MonkeyPatch) -> None:
