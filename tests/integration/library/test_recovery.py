@@ -209,4 +209,4 @@ async def test_a_failed_backup_keeps_the_previous_one(
             await replica.backup(backups / "a")
         assert files_in(backups) == before
         assert await increment(replica) == 1
-        await until(lambda: not any((tmp_path / "replica/snapshots").iterdir()))
+        await until(lambda: not any((tmp_path / "replica/snapshots.raftkv").iterdir()))

@@ -163,7 +163,7 @@ async def test_a_follower_without_space_stays_up_until_a_snapshot_fits(world: Wo
     assert await leader.call("FLUSHALL") == b"OK"
     await check_recovery(world, group, 0)
     assert world.logged("writes_rejected", on=leader) == []
-    await world.until(lambda: not leader.disk.used_bytes("data/snapshots"), "the snapshots are deleted")
+    await world.until(lambda: not leader.disk.used_bytes("data/snapshots.raftkv"), "snapshots are deleted")
 
 
 @pytest.mark.parametrize("crash", ["", "before the deletion", "after the deletion"])
