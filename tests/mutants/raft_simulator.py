@@ -7,6 +7,7 @@ from typing import Final
 # Any seed may kill the mutant, because a change to Raft shifts the random sequence of each seed.
 ROUGH_RUNS: Final = "simulation/raft/test_simulator.py::test_every_property_holds_in_a_rough_run"
 CHURN_RUNS: Final = "simulation/raft/test_simulator.py::test_every_property_holds_under_membership_churn"
+SEARCHES: Final = "simulation/raft/exhaustive/test_search.py::test_every_property_holds_in_every_state"
 
 
 def scenario(subject: str, test: str) -> str:

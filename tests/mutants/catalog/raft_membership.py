@@ -16,7 +16,7 @@ from raftkv.raft.progress import Progress
 from raftkv.raft.state import MembershipAt, RaftState
 from raftkv.raft.types import LEADER, Message
 from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, returning, wrapped
-from tests.mutants.raft_simulator import CHURN_RUNS, scenario, violation
+from tests.mutants.raft_simulator import CHURN_RUNS, SEARCHES, scenario, violation
 from tests.simulation.raft.process import Process
 
 
@@ -281,14 +281,14 @@ MUTANTS = (
     Mutant(
         "learners_never_campaign",
         edited(reconfiguration.may_campaign, "if state.has_denied_stale_candidate:", "if False:"),
-        killed_by=scenario("members", "test_an_interrupted_promotion_does_not_prevent_an_election"),
+        killed_by=f"{SEARCHES}[one change]",
         failure=violation("liveness"),
     ),
     # Raft §5.2: a vote must be durable before it counts, even in a single-voter cluster.
     Mutant(
         "own_vote_counts_before_it_is_durable",
         edited(election.become_candidate, "state.votes.clear()", "state.votes = {state.node_id: True}"),
-        killed_by=scenario("members", "test_a_sole_voter_becomes_leader_only_after_its_vote_is_durable"),
+        killed_by=f"{SEARCHES}[two voters]",
         failure=violation("ElectionSafety"),
     ),
     Mutant(
