@@ -3,7 +3,7 @@
 It consists of a Raft library, a replication engine, and two products built on the engine. In reading order:
 
     raft/       the Raft algorithm without I/O
-    engine/     a replicated, ordered row store that is independent of Redis
+    engine/     a replicated, ordered row store, without Redis's commands or data types
     replica/    the library, which replicates the state of a Python program
     server/     the Redis server
     admin/      the cluster client; member and shard management

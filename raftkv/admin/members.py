@@ -12,7 +12,7 @@ from raftkv.admin.connection import (
 )
 from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.engine.config.addresses import join_address, name_nodes
-from raftkv.engine.status import ErrorCode
+from raftkv.server.core.error_codes import ErrorCode
 
 #: How long to wait for a joining node, which may still be starting, or restarting after its removal.
 _START_SECONDS = 10.0

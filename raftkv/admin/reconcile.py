@@ -13,7 +13,7 @@ from raftkv.admin.cluster import ClusterClient, MemberRow
 from raftkv.admin.connection import AdminError, Refused
 from raftkv.admin.members import maybe_promote, remove
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.status import ErrorCode
+from raftkv.server.core.error_codes import ErrorCode
 
 _POLL_SECONDS = 0.5
 

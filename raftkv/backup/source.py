@@ -24,11 +24,11 @@ from raftkv.admin.connection import (
 )
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.engine.snapshots.limits import TokenBucket
-from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.raft.codec import decode_entry
 from raftkv.raft.types import Entry, ProtocolError
 from raftkv.server.admin.backup import SourceState
+from raftkv.server.core.error_codes import ErrorCode
 
 #: Maximum size of a log request. The node serves no other client while it reads the entries.
 _LOG_BYTES: Final = 256 << 10

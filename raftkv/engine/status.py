@@ -19,34 +19,14 @@ SKEW_MS_MAX: Final = 1000
 SafeguardFault = Literal["", "row mismatch", "not compared", "not scrubbed"]
 
 
-class ErrorCode(StrEnum):
-    """The prefix of an error reply to an admin command. Tools match on it, never on the message text."""
+class FailureCode(StrEnum):
+    """Why an admin request failed, for the reasons that callers must tell apart."""
 
     OTHER = "ERR"
-    #: A follower's reply on the standalone port, whose clients do not support MOVED.
-    NOT_LEADER = "NOTLEADER"
-    #: The node is waiting to bootstrap or join a cluster.
-    NOT_MEMBER = "NOTMEMBER"
-    #: A Sentinel port's reply to RAFT. The second word is the node's cluster port.
-    WRONG_PORT = "WRONGPORT"
     #: No node is waiting to join at the address to be added.
     NOT_JOINING = "NOTJOINING"
     #: The learner to be promoted lags behind the leader.
     NOT_CAUGHT_UP = "NOTCAUGHTUP"
-    #: The request names a member that was removed.
-    REMOVED = "REMOVED"
-    #: The cluster is not sharded.
-    NO_SHARDS = "NOSHARDS"
-    #: The shard has no valid slot table, because it is new or needs a repair.
-    NO_SLOTS = "NOSLOTS"
-    #: The node is sending a backup to another client.
-    BACKUP_BUSY = "BACKUPBUSY"
-    #: An import cannot start, because the cluster has data.
-    NOT_EMPTY = "NOTEMPTY"
-    #: The import with the given id has ended.
-    NO_IMPORT = "NOIMPORT"
-    #: A batch does not continue at the stored position of its import.
-    WRONG_POSITION = "WRONGPOSITION"
 
 
 class Suffrage(Enum):
@@ -318,7 +298,7 @@ class Failed:
     reason: str
     #: True if the same request may succeed soon.
     is_temporary: bool = False
-    code: ErrorCode = ErrorCode.OTHER
+    code: FailureCode = FailureCode.OTHER
 
 
 @dataclass(frozen=True, slots=True)

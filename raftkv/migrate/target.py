@@ -25,8 +25,8 @@ import msgspec
 from raftkv.admin.cluster import ClusterClient, Word
 from raftkv.admin.connection import Address, AdminError, Refused, as_map
 from raftkv.admin.shards.view import fetch_view
-from raftkv.engine.status import ErrorCode
 from raftkv.migrate.shards import NO_SHARD, Router
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
 from raftkv.server.rdb.file_reader import Limits
 from raftkv.server.sharding.state.table import is_partition

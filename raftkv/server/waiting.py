@@ -11,10 +11,10 @@ import hmac
 from typing import Final, cast
 
 from raftkv.engine.config.settings import is_loopback
-from raftkv.engine.status import ErrorCode
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, BoundPort
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
 
 #: The ports open only after this delay, because every bootstrap involves a short wait.

@@ -12,7 +12,7 @@ from raftkv.admin.cluster import ClusterClient, decode_reply
 from raftkv.admin.connection import Address, AdminError, NodeUnavailable, Refused
 from raftkv.admin.status import REPLY_SECONDS_MAX, collect_reports, complete_reports, fetch_group_status
 from raftkv.engine.config.addresses import parse_address
-from raftkv.engine.status import ErrorCode
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.monitoring.health import GroupStatus, NodeSummary
 from raftkv.server.monitoring.overview import Overview, assess_shard, overview_of, without_table
 from raftkv.server.sharding.state.views import ClusterView, ShardState

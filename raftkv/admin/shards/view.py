@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.admin.cluster import ClusterClient, decode_reply
 from raftkv.admin.connection import AdminError, Refused
-from raftkv.engine.status import ErrorCode
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.sharding.state.views import ClusterView
 
 

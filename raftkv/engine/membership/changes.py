@@ -25,7 +25,7 @@ from raftkv.engine.membership.admission import (
     InviteAccepted,
 )
 from raftkv.engine.membership.moves import Moves
-from raftkv.engine.status import ErrorCode, Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.status import Failed, FailureCode, Operation, Outcome, Succeeded, Waiting
 from raftkv.engine.transport.duplicates import ISOLATED
 from raftkv.engine.transport.handshake import INVITE, Address, decode_struct
 from raftkv.raft.membership import (
@@ -217,7 +217,7 @@ class _Change:
         except ChangeDeferred as refusal:
             return Waiting(str(refusal))
         except NotCaughtUp as refusal:
-            return Failed(str(refusal), code=ErrorCode.NOT_CAUGHT_UP)
+            return Failed(str(refusal), code=FailureCode.NOT_CAUGHT_UP)
         except ChangeRefused as refusal:
             return Failed(str(refusal))
         except (NotLeader, ProposalDropped):
@@ -238,7 +238,7 @@ class _Addition:
         """Handle the node's response to the invitation. A `str` payload is the error of a failed request."""
         if isinstance(payload, str):
             reason = f"no node is waiting to join at this address: {payload}"
-            self._answer = _IS_CLONE if ISOLATED in payload else Failed(reason, code=ErrorCode.NOT_JOINING)
+            self._answer = _IS_CLONE if ISOLATED in payload else Failed(reason, code=FailureCode.NOT_JOINING)
             return
         try:
             answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)

@@ -9,13 +9,13 @@ from msgspec import Struct, json
 
 from raftkv.engine.engine import Engine
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX, BackupError, BackupInUse, Backups
-from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import encode_entry
 from raftkv.raft.types import Compacted
 from raftkv.server.core.checks import NO_TABLE, unavailable_error
 from raftkv.server.core.clients.tasks import current_task, wait_until
 from raftkv.server.core.command_table import integer_of
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, cluster_down, try_again
 from raftkv.server.core.session.session import Session
 from raftkv.server.monitoring.probe import NodeProbe

@@ -36,11 +36,11 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftkv.engine.status import ErrorCode
 from raftkv.server.core.checks import is_refused_in_import
 from raftkv.server.core.command_table import SCRIPT, integer_of
 from raftkv.server.core.commands.data.keys import read_database
 from raftkv.server.core.commands.specs import command
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.core.executor.calls import run_call
 from raftkv.server.core.executor.interfaces import ScriptAborted
 from raftkv.server.core.keyspace.keyspace import Keyspace

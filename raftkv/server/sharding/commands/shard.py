@@ -22,12 +22,12 @@ from typing import Final
 
 from msgspec import json
 
-from raftkv.engine.status import ErrorCode
 from raftkv.server.core.checks import NOT_SHARDED, TABLE_CORRUPT, unavailable_error
 from raftkv.server.core.clients.tasks import wait_for_callback
 from raftkv.server.core.command_table import Needs, integer_of
 from raftkv.server.core.commands.data.scan import read_slot
 from raftkv.server.core.commands.specs import command
+from raftkv.server.core.error_codes import ErrorCode
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD, SlotRanges, union
 from raftkv.server.core.membership import check_leader
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
