@@ -149,8 +149,11 @@ def _role_of(node: NodeSummary) -> str:
     return ", ".join(words)
 
 
-def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
-    """Return one line per state change between two statuses, such as a new leader or a node going down."""
+def changes(before: GroupStatus | None, now: GroupStatus, name: str = "the cluster") -> list[str]:
+    """Return one line per state change between two statuses, such as a new leader or a node going down.
+
+    `name` is what the lines call the Raft group.
+    """
     lines: list[str] = []
     earlier = {} if before is None else {node.id: node for node in before.nodes}
     for node in now.nodes:
@@ -177,9 +180,9 @@ def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
     if before is not None and before.leader is not None and now.leader is None:
         lines.append("no leader")
     if now.serves_reads and not (before is not None and before.serves_reads):
-        lines.append("the cluster is ready")
+        lines.append(f"{name} is ready")
     elif before is not None and before.serves_reads and not now.serves_reads:
-        lines.append("the cluster is unavailable")
+        lines.append(f"{name} is unavailable")
     return lines
 
 

@@ -70,7 +70,7 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         return [row["slots"] for row in json.loads(run("list", "--json"))]
 
     with running(tmp_path / "data", port, *arguments) as up:
-        up.line_with("Press Ctrl-C")
+        assert "Slots: shard 1 has 5461" in up.line_with("the cluster is ready")
         assert slots() == [[[0, 5460]], [[5461, 10921]], [[10922, 16383]]]
         for number in range(100):
             assert up.client().set(f"key{number}", number)

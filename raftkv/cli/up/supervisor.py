@@ -155,7 +155,9 @@ class Supervisor:
             if shape.shards and answering and await self._maybe_stop_removed_shards(answering[0]):
                 continue  # the status of removed shards would look like an outage
             for number, status in now.items():
-                for line in changes(before.get(number), status):
+                for line in changes(
+                    before.get(number), status, "the shard" if shape.shards else "the cluster"
+                ):
                     self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A quorum may exist before node 1 is up. Wait for the node that the instructions refer to.
@@ -247,7 +249,7 @@ class Supervisor:
             return False
         counts = ", ".join(f"shard {number} has {count_slots(each)}" for number, each in slots.items())
         hint = "; run `raftkv shard rebalance` to distribute them" * (not all(slots.values()))
-        self._screen.say(f"the shards are ready. Slots: {counts}{hint}")
+        self._screen.say(f"the cluster is ready. Slots: {counts}{hint}")
         return True
 
     async def _maybe_stop_removed_shards(self, node_id: int) -> bool:

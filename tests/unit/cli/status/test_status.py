@@ -135,6 +135,7 @@ def test_only_changes_are_printed() -> None:
     assert changes(elected, later) == []
     assert changes(later, lost) == ["node 1 is unreachable", "no leader", "the cluster is unavailable"]
     assert changes(lost, again) == ["node 2 is the leader of term 4", "the cluster is ready"]
+    assert changes(lost, again, "the shard")[-1] == "the shard is ready"
     locked = cluster(replace(node(1, None), reachable=True, refusal="password"), leader=None)
     assert changes(later, locked) == ["node 1 rejected the password"]
 
