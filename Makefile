@@ -1,7 +1,12 @@
 # `make run` and `make test` require only Python 3.11 to 3.14, git and make.
 
-PYTHON ?= python3
 OTHER_PYTHONS := 3.12 3.13 3.14
+CHECK_PYTHON := -B -c 'import raftkv, sys; sys.exit(raftkv.unsupported_reason() or 0)'
+# By default, the first supported Python on PATH. If there is none, python3 prints what to install.
+ifndef PYTHON
+PYTHON := $(shell for each in python3 $(addprefix python,3.11 $(OTHER_PYTHONS)); do \
+	$$each $(CHECK_PYTHON) 2>/dev/null && echo $$each && exit; done; echo python3)
+endif
 VENV := .venv
 BIN := $(VENV)/bin
 # The applications have their own environment, because some of them need an older redis-py.
@@ -109,7 +114,7 @@ run: $(VENV)/.installed
 
 # The other suites default to EFFORT=ci; see tests/support/effort.py.
 test: export EFFORT ?= quick
-test: $(VENV)/.installed-dev $(VENV)/.tests-compiled
+test: $(VENV)/.tests-compiled
 	$(BIN)/python $(PYTEST) $(QUICK_SUITES)
 
 test-slow: $(VENV)/.installed-dev $(VENV)/.tests-compiled
@@ -283,7 +288,7 @@ bench: $(VENV)/.installed-dev
 COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --no-annotate \
 	--custom-compile-command 'make lock' $(LOCK_ARGS)
 lock: $(VENV)/.installed-uv
-	$(COMPILE) --extra dev --extra ops --extra docs --output-file requirements.lock
+	$(COMPILE) --extra test --extra dev --extra ops --extra docs --output-file requirements.lock
 	$(COMPILE) --extra apps --output-file tests/compat/apps/requirements.lock
 
 # The platforms that docs/operate/install.md names.
@@ -303,7 +308,7 @@ install-apps: $(APPS_INSTALLED)
 
 # Stamp files are written last, so that an interrupted step runs again.
 $(VENV)/.made:
-	@$(PYTHON) -c 'import raftkv, sys; sys.exit(raftkv.unsupported_reason() or 0)'
+	@$(PYTHON) $(CHECK_PYTHON)
 	$(PYTHON) -m venv --clear $(VENV)
 	@touch $@
 
@@ -311,12 +316,17 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable . || $(ADVISE)
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
-	$(INSTALL) --editable '.[dev]' || $(ADVISE)
+# Compiling every module to bytecode takes much of pip's time, and the tests import few of them.
+$(VENV)/.installed-test: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --no-compile --editable '.[test]' || $(ADVISE)
 	@touch $@ $(VENV)/.installed
 
+$(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
+	$(INSTALL) --no-compile --editable '.[test,dev]' || $(ADVISE)
+	@touch $@ $(VENV)/.installed $(VENV)/.installed-test
+
 # Precompile the test modules so that each worker does not have to. Errors are left for the test run to report.
-$(VENV)/.tests-compiled: $(VENV)/.installed-dev
+$(VENV)/.tests-compiled: $(VENV)/.installed-test
 	-$(BIN)/python -m pytest --collect-only $(QUICK_SUITES) >/dev/null
 	@touch $@
 

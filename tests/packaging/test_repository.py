@@ -19,7 +19,10 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.parametrize(
     ("path", "extras"),
-    [("requirements.lock", ["dev", "ops", "docs"]), ("tests/compat/apps/requirements.lock", ["apps"])],
+    [
+        ("requirements.lock", ["test", "dev", "ops", "docs"]),
+        ("tests/compat/apps/requirements.lock", ["apps"]),
+    ],
 )
 def test_a_lock_file_pins_every_dependency_and_names_no_registry(path: str, extras: list[str]) -> None:
     lines = [line for line in (ROOT / path).read_text().splitlines() if not line.startswith("#")]

@@ -34,3 +34,19 @@ def test_make_pip_and_running_give_advice(tmp_path: Path, patch: str, advice: st
         )
         assert done.returncode != 0, command
         assert advice in done.stderr, command
+
+
+def test_make_uses_a_supported_python_if_python3_is_too_old(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import pathlib, pkgutil, sys; sys.version_info = (3, 9, 6)")
+    too_old = f'PYTHONPATH={tmp_path} exec {sys.executable} "$@"'
+    scripts = {"python3": too_old, "python3.11": "exit 127", "python3.12": f'exec {sys.executable} "$@"'}
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    planned = subprocess.check_output(
+        ["make", "--dry-run", f"{tmp_path}/venv/.made", f"VENV={tmp_path}/venv"],
+        cwd=SOURCE,
+        env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        text=True,
+    )
+    assert f"python3.12 -m venv --clear {tmp_path}/venv" in planned
