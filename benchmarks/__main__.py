@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import argparse
 import functools
-import math
 import signal
 import sys
 import tempfile
@@ -56,7 +55,9 @@ _IN_CLOUD = {
     "ext4": ("mix", "mix-8", "fixed-rate", "set", "alone", "follower", "bullmq", "bullmq-1", "celery-1"),
     "XFS": ("set", "alone"),
 }
-_ROUNDS_PER_START = 3
+#: Shorter runs can miss the flushes and compactions that a lasting load causes.
+_PUBLISHED_SECONDS_MIN = 5.0
+_STARTS_COUNT = 3
 
 #: Exit codes.
 _REFUSED = 2
@@ -210,10 +211,10 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     add(
         "--rounds",
         type=int,
-        help="number of runs per workload (default: 9, 8 with --compare, 1 for long runs)",
+        help="number of runs per workload (default: 3, 8 with --compare, 1 for long runs)",
     )
-    add("--seconds", type=float, help="duration of each run (default: 1, or 0.5 with --compare)")
-    add("--starts", type=int, help="times to start each system (default: rounds / 3, or 1 with --compare)")
+    add("--seconds", type=float, help="duration of each run (default: 5, or 0.5 with --compare)")
+    add("--starts", type=int, help="times to start each system (default: 3, or 1 with --compare)")
     add("--rate", type=float, default=0, help="fixed arrival rate (default: half the first build's capacity)")
     add("--nodes", type=int, choices=(1, 3), default=3, help="cluster size for --compare (default: 3)")
     add("--keys", type=int, default=KEYS_COUNT, help="dataset size in keys (default: 100000)")
@@ -236,12 +237,14 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     if arguments.compare:
         parser.set_defaults(against=[], rounds=8, seconds=0.5, starts=1)
     else:
-        parser.set_defaults(against=list(_OTHER_SYSTEMS), rounds=9, seconds=1.0)
+        parser.set_defaults(against=list(_OTHER_SYSTEMS), rounds=3, seconds=_PUBLISHED_SECONDS_MIN)
     arguments = parser.parse_args(words)
     if arguments.starts is None:
-        arguments.starts = math.ceil(arguments.rounds / _ROUNDS_PER_START)
+        arguments.starts = min(arguments.rounds, _STARTS_COUNT)
     if not 1 <= arguments.starts <= arguments.rounds or arguments.seconds <= 0 or arguments.rate < 0:
         parser.error("--rounds, --seconds and --rate must be positive, and --starts between 1 and --rounds")
+    if arguments.publish and arguments.seconds < _PUBLISHED_SECONDS_MIN:
+        parser.error(f"--publish requires runs of at least {_PUBLISHED_SECONDS_MIN:.0f} seconds")
     if not arguments.section and not arguments.workload:
         if arguments.compare:
             arguments.workload = _COMPARED

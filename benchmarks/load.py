@@ -175,10 +175,13 @@ def warmed_up(
 
 
 @contextlib.contextmanager
-def sustained(client: Client, port: int, workload: Workload, keys: Keys) -> Iterator[WarmClients]:
+def sustained(
+    client: Client, port: int, workload: Workload, keys: Keys, *, seconds: float
+) -> Iterator[WarmClients]:
     """Like `warmed_up`, but for a run that writes `workload.overwrites` times its dataset.
 
-    There is no warm-up, because its bytes would count as disk writes of the run.
+    If that takes less than `seconds`, the writes are repeated. There is no warm-up, because its bytes would
+    count as disk writes of the run.
     """
     count = math.ceil(workload.overwrites * keys.values_count(workload.value_bytes))
     prepared = list(map(client.encode, itertools.islice(workload.draw(keys), count)))
@@ -187,6 +190,8 @@ def sustained(client: Client, port: int, workload: Workload, keys: Keys) -> Iter
         def run() -> Outcome:
             began = time.perf_counter()
             latencies = drive(connections, prepared, seconds=_SUSTAINED_SECONDS_MAX)
+            if (left_seconds := began + seconds - time.perf_counter()) > 0:
+                latencies += drive(connections, itertools.cycle(prepared), seconds=left_seconds)
             return Outcome.of(latencies, seconds=time.perf_counter() - began)
 
         yield WarmClients(run, time.process_time)

@@ -38,9 +38,12 @@ _UNCOUNTED_NOTE = "Disk writes are unavailable: the kernel does not count them h
 EMPTY = "-"
 _LINE_LENGTH = 120
 
-#: The parts that the README shows in short form, with the heading of each, and the workloads that it keeps.
-_SHORT_HEADINGS = {"applications": "Loopback", "cloud": "Simulated cloud"}
-_SHORT_WORKLOADS = ("mix", "set", "alone")
+#: The README's short tables: the heading of each, and the parts from which it takes its rows.
+_SHORT_TABLES = {
+    "applications-short": ("Loopback", ("applications", "values")),
+    "cloud-short": ("Simulated cloud", ("cloud",)),
+}
+_SHORT_WORKLOADS = ("mix", "set", "get", "alone", "set-100k")
 
 
 def parts_of(results: Results) -> dict[str, str]:
@@ -109,26 +112,33 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
     The commit is omitted, because docs/internals/verification.md lists the commits of all measurements.
     """
     parts = {name: re.sub(r"\sat\scommit\s\w+", "", text) for name, text in parts.items()}
-    for name, heading in _SHORT_HEADINGS.items():
-        if name in parts:
-            parts[f"{name}-short"] = _shortened(parts[name], heading)
+    texts = {page: page.read_text(encoding="utf-8") for page in pages}
+    known = {place[2]: place[0] for text in texts.values() for place in REGION.finditer(text)} | parts
+    for name, (heading, sources) in _SHORT_TABLES.items():
+        if parts.keys() & sources:
+            parts[name] = _shortened([known[source] for source in sources if source in known], heading)
 
     def replaced(place: re.Match[str]) -> str:
         opening, name, closing = place.groups()
         return f"{opening}\n{parts[name]}\n\n{closing}" if name in parts else place[0]
 
-    for page in pages:
-        page.write_text(REGION.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
+    for page, text in texts.items():
+        page.write_text(REGION.sub(replaced, text), encoding="utf-8")
 
 
-def _shortened(summary: str, heading: str) -> str:
-    """Reduce a `_summary` to its main rows and one provenance line."""
-    (_, *systems), *body = rows_of(summary)
+def _shortened(summaries: Sequence[str], heading: str) -> str:
+    """Reduce tables from `_summary` to their main rows, with the columns and provenance of the first one."""
+    _, *systems = rows_of(summaries[0])[0]
     labels = {_label(WORKLOADS[name]) for name in _SHORT_WORKLOADS}
-    rows = [[heading, *systems], *(row for row in body if row[0] in labels)]
+    rows = [[heading, *systems]]
+    for columns, *body in map(rows_of, summaries):
+        for row in body:
+            if row[0] in labels:
+                cells = dict(zip(columns, row, strict=True))
+                rows.append([row[0], *(cells.get(system, EMPTY) for system in systems)])
     text = table(rows).replace(" / ", "/")
     notes = [_BUSY_NOTE] if "†" in text else []
-    provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", summary.replace("\n", " "))
+    provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", summaries[0].replace("\n", " "))
     return "\n\n".join([text, *notes, paragraph(" ".join(provenance))])
 
 

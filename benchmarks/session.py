@@ -256,7 +256,7 @@ class Session:
         if workload.library:
             return nullcontext(self._queue(workload, port).clients(workload.connections, seconds=seconds))
         if workload.is_sustained:
-            return load.sustained(client, port, workload, keys)
+            return load.sustained(client, port, workload, keys, seconds=seconds)
         arrivals = None
         if workload.is_open_loop:  # in one round, all systems get the same arrival times
             arrivals = load.poisson_arrivals(self._results.arrival_rate, seed=round_number)

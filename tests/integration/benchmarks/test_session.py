@@ -53,13 +53,19 @@ def test_sustained_run_overwrites_its_dataset_and_counts_disk_writes(tmp_path: P
     is_counted = written_bytes(os.getpid()) > before
     probe.unlink()
 
-    options = f"--compare {SOURCE} --nodes 1 --workload set-1k"
+    options = f"--compare {SOURCE} --nodes 1 --workload set-1k --seconds 0.000001"
     (run,) = results_of(tmp_path, options)["runs"]
     assert run["outcome"]["count"] == 192
     if is_counted:
         assert run["write_amplification"] > 0.5
     else:
         assert run["write_amplification"] is None
+
+
+def test_sustained_run_repeats_its_writes_until_the_time_is_up(tmp_path: Path) -> None:
+    options = f"--compare {SOURCE} --nodes 1 --workload set-1k --seconds 0.5"
+    (run,) = results_of(tmp_path, options)["runs"]
+    assert run["outcome"]["count"] / run["outcome"]["per_second"] >= 0.5
 
 
 def test_build_that_would_run_interpreted_is_not_measured_as_compiled(tmp_path: Path) -> None:
