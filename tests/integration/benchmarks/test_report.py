@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 from benchmarks import report
 from benchmarks.results import Gap, Outcome, Results, Run
 from benchmarks.workload import SECTIONS
+from tests.compat.apps.failover.tables import published_anomalies, totals
 from tests.packaging.pages import LINE_LENGTH_MAX
 
 
@@ -96,7 +97,8 @@ def test_publishing_replaces_only_the_measured_parts(tmp_path: Path) -> None:
 
 def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
     systems = ["raftkv compiled", "raftkv"]
-    runs = [run_of(system, name, 100, cores=1) for system in systems for name in ("mix", "get", "alone")]
+    runs = [run_of(system, name, 100, cores=1) for system in systems for name in ("mix", "mix-8", "alone")]
+    runs.append(run_of("raftkv", "set-100k", 100, cores=1))
     page = tmp_path / "page.md"
     page.write_text("<!-- benchmarks: applications-short -->\n<!-- end -->")
     setup = "Measured at commit 0123abcd on 1.5 cores. Details."
@@ -106,6 +108,7 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
         "|---|---|---|",
         "| Application mix (ops/s) | 100 † | 100 † |",
         "| SET, 1 client (p50/p99, ms) | 0.51/100 | 0.51/100 |",
+        "| SET, 100 KB (MB/s) | - | 10.0 † |",
         "",
         "† The clients used most of a core or more, and may have been the bottleneck.",
         "",
@@ -118,7 +121,8 @@ def test_readme_matches_the_performance_page(tmp_path: Path) -> None:
     copy = tmp_path / "README.md"
     copy.write_text(report.REGION.sub(r"\1\3", readme))
     places = report.REGION.finditer(report.PERFORMANCE_PAGE.read_text())
-    report.publish({place[2]: place[0] for place in places}, [copy])
+    parts = {place[2]: place[0] for place in places}
+    report.publish(parts | {"fault-totals": totals(published_anomalies())}, [copy])
     assert copy.read_text() == readme
 
 
@@ -136,7 +140,7 @@ def test_documentation_has_a_place_for_each_published_part() -> None:
     readme, performance = (
         [name for _, name, _ in report.REGION.findall(page.read_text())] for page in report.PAGES
     )
-    assert readme == ["applications-short", "cloud-short"]
+    assert readme == ["fault-totals", "applications-short", "cloud-short"]
     assert performance == [
         "applications",
         "applications-details",

@@ -8,58 +8,14 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from tests.compat.apps.failover.counts import Anomaly, Outcome
+from benchmarks import report
 from tests.compat.apps.failover.deployments import DOWN_AFTER_MS
 from tests.compat.apps.failover.experiment import FAULTS, SETUPS, TABLE_FAULTS, Experiment
-from tests.compat.apps.failover.workloads import CLUSTER_ORDERS, QUEUES, REDIS_PY_WORKLOADS
+from tests.compat.apps.failover.tables import PAGES, Outcomes, anomaly_cells, fault_table, pause_cells, totals
+from tests.compat.apps.failover.workloads import QUEUES
 from tests.robustness.chaos.isolation import unavailable_reason
-
-Outcomes = dict[str, Outcome]
-
-
-def anomaly_cells(outcomes: Outcomes) -> dict[str, str]:
-    """Return the text for each column. The redis-py clients of the standalone port are summed."""
-    cells = {}
-    for anomaly in Anomaly:
-        counts = {name: outcome.anomalies.get(anomaly, 0) for name, outcome in outcomes.items()}
-        parts = [
-            f"{count} {name}" for name, count in counts.items() if count and name not in REDIS_PY_WORKLOADS
-        ]
-        if total := sum(counts[name] for name in REDIS_PY_WORKLOADS):
-            parts.insert(0, str(total))
-        cells[anomaly.value] = ", ".join(parts) or "0"
-    return cells
-
-
-def pause_cells(outcomes: Outcomes) -> dict[str, str]:
-    """Return the longest pause and the slowest call of each library, in seconds."""
-    libraries = {"redis-py": [outcomes[name] for name in REDIS_PY_WORKLOADS]}
-    libraries |= {name: [outcome] for name, outcome in outcomes.items() if name not in REDIS_PY_WORKLOADS}
-    cells = {"redis-py": "", CLUSTER_ORDERS: "n/a"}
-    for library, group in libraries.items():
-        pause_s = max(each.pause_s for each in group)
-        slowest_call_s = max(each.slowest_call_s for each in group)
-        suffix = "" if all(each.has_recovered for each in group) else ", stuck"
-        cells[library] = f"{pause_s:.1f} ({slowest_call_s:.1f}){suffix}"
-    return cells
-
-
-def print_table(results: dict[Experiment, Outcomes], cells_of: Callable[[Outcomes], dict[str, str]]) -> None:
-    def print_row(cells: Iterable[str]) -> None:
-        print(f"| {' | '.join(cells)} |")
-
-    previous_fault = None
-    for experiment, outcomes in results.items():
-        cells = cells_of(outcomes)
-        if previous_fault is None:
-            print_row(["Fault", "Setup", *cells])
-            print("|---" * (2 + len(cells)) + "|")
-        title = "" if experiment.fault == previous_fault else f"**{experiment.fault.title}**"
-        print_row([title, experiment.setup.title, *cells.values()])
-        previous_fault = experiment.fault
 
 
 def report_progress(outcomes: Outcomes) -> None:
@@ -80,7 +36,11 @@ def parse_options() -> argparse.Namespace:
     add("--rate", type=float, default=Experiment.jobs_per_second, help="jobs per second for each queue")
     add("--patience", type=float, default=Experiment.patience_s, help="seconds until a call counts as hung")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the logs and data in this new directory")
+    add("--publish", action="store_true", help="write the tables into the README and the documentation")
     options = parser.parse_args()
+    changed = [name for name, value in vars(options).items() if value != parser.get_default(name)]
+    if options.publish and set(changed) - {"publish", "keep"}:
+        parser.error("--publish requires the whole table, with the default settings")
     if missing := [tool for tool in ("nft", "node", "sidekiq", "redis-server") if not shutil.which(tool)]:
         parser.error(f"needs {', '.join(missing)}; `.ci/run fault-table` installs all tools")
     if reason := unavailable_reason():
@@ -107,10 +67,15 @@ def main() -> None:
             directory.mkdir(parents=True)
             results[experiment] = experiment.run(directory)
         report_progress(results[experiment])
-    print_table(results, anomaly_cells)
+    anomalies = fault_table(results, anomaly_cells)
+    pauses = fault_table(results, pause_cells)
+    print(anomalies, totals(anomalies), sep="\n\n")
     print(f"\nRedis Sentinel has `down-after-milliseconds {DOWN_AFTER_MS}`. Its default is 30000.")
-    print("\nThe longest pause (and the slowest call), in seconds:\n")
-    print_table(results, pause_cells)
+    print(f"\nThe longest pause (and the slowest call), in seconds:\n\n{pauses}")
+    if options.publish:
+        parts = {"fault-anomalies": anomalies, "fault-pauses": pauses, "fault-totals": totals(anomalies)}
+        report.publish(parts, PAGES)
+        print("\nUpdated the README and the documentation. Check that their text still matches the tables.")
 
 
 if __name__ == "__main__":

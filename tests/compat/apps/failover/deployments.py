@@ -116,7 +116,7 @@ class RaftkvWithService(Raftkv):
     def signal(self, host: int, number: signal.Signals) -> None:
         super().signal(host, number)
         if number is signal.SIGKILL:
-            self._service.on_stop(self._cluster.node(host))
+            self._service.on_killed(self._cluster.node(host))
 
     def restart(self, host: int) -> None:
         self._service.on_stop(self._cluster.node(host))

@@ -22,6 +22,8 @@ _PROBE_PERIOD_SECONDS = 2
 _PROBE_TIMEOUT_SECONDS = 32
 _PROBE_FAILURES_MAX = 3
 PRE_STOP_SECONDS = 3
+#: The kubelet looks for exited containers once a second. Until then, connections to them are refused.
+_EXIT_NOTICE_SECONDS = 1
 
 
 @contextlib.contextmanager
@@ -52,9 +54,13 @@ class Service:
         return len(self._ready) == len(self._nodes)
 
     def on_stop(self, node: NodeProcess) -> None:
-        """Remove the node without waiting for probes, as when a pod is deleted or its container exits."""
+        """Remove the node without waiting for probes, as when a pod is deleted."""
         self._stopped.add(node)
         self._set_ready(node, is_ready=False)
+
+    def on_killed(self, node: NodeProcess) -> None:
+        """Remove the node a little later, as when its container exits."""
+        threading.Timer(_EXIT_NOTICE_SECONDS, self.on_stop, [node]).start()
 
     def on_start(self, node: NodeProcess) -> None:
         """Let the next successful probe add the node again."""

@@ -6,6 +6,7 @@ import pytest
 
 from tests.compat.apps.failover import counts
 from tests.compat.apps.failover.counts import Anomaly, Call, Grant
+from tests.compat.apps.failover.tables import totals
 
 
 def test_missing_order_is_lost_and_pending_order_is_reverted() -> None:
@@ -61,3 +62,19 @@ def test_call_that_fails_is_not_hung() -> None:
 @pytest.mark.parametrize(("progress", "pause"), [([0, 18, 11, 40], 7), ([11], 9), ([16], 6), ([], 10)])
 def test_pause_includes_both_ends_of_the_interval(progress: list[float], pause: float) -> None:
     assert counts.longest_pause(progress, first=10, end=20) == pause
+
+
+def test_totals_add_up_all_faults_and_libraries_of_the_sentinel_setups() -> None:
+    anomalies = """
+| Fault | Setup | Writes lost | Locks granted twice | Jobs lost | Jobs run twice | Hung calls |
+|---|---|---|---|---|---|---|
+| **Freeze, 15 s** | Redis, Sentinel | 990 | 0 | 2 Celery, 3 BullMQ | 0 | 7 |
+|  | raftkv, Sentinel | 0 | 0 | 1 Celery | 0 | 0 |
+|  | raftkv, Service | 0 | 0 | 50 Celery | 0 | 0 |
+| **Outage, 2 s** | Redis, Sentinel | 20 | 4 | 1 Sidekiq | 0 | 0 |
+|  | raftkv, Sentinel | 0 | 0 | 0 | 2 Celery | 0 |
+"""
+    assert totals(anomalies).splitlines()[2:] == [
+        "| raftkv | 0 | 0 | 1 | 2 |",
+        "| Redis | 1,010 | 4 | 6 | 0 |",
+    ]
