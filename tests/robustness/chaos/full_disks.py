@@ -170,10 +170,18 @@ def flood_with_deletions(bench: Bench) -> str:
 
 
 def flush_without_space(bench: Bench) -> str:
-    """The log can only be dropped after a flush, for which the disk has no space."""
+    """The log can only be dropped after a flush of the state, for which the disk has no space."""
     cluster = bench.cluster
     bench.write(28)
     cluster.wait_for_equal_digests()
+    # RocksDB flushes a full write buffer of the log at the next write. If another program takes the space
+    # for that flush, the node stops, as after any failed write. `start_on_full_disks` covers its restart.
+    wait_for_writes(cluster)
+    cluster.wait_for_equal_digests()
+    cluster.wait_for(
+        lambda: all(len(list(node.data_dir.glob("log/*.log"))) == 1 for node in cluster.nodes),
+        "the full write buffers of the logs are flushed",
+    )
     with bench.reading():
         for disk in bench.disks.values():
             disk.fill(spare_bytes=10 * _MB)
