@@ -12,6 +12,9 @@ UNORDERED = dict.fromkeys(b"HKEYS HVALS SMEMBERS SUNION SINTER SDIFF SSCAN".spli
 UNORDERED |= dict.fromkeys(b"HGETALL HSCAN ZSCAN".split(), 2)
 #: Commands that choose elements at random, with a command that finds these elements.
 RANDOM = {b"HRANDFIELD": b"HGET", b"SRANDMEMBER": b"SISMEMBER", b"ZRANDMEMBER": b"ZSCORE"}
+_STREAM_TIMES = (b"idle", b"inactive", b"seen-time", b"active-time")
+#: These fields of XINFO STREAM describe the implementation.
+OWN_STREAM_FIELDS = (b"radix-tree-keys", b"radix-tree-nodes")
 
 
 def comparable(name: bytes, reply: Reply, *, keeps_order: bool) -> object:
@@ -24,8 +27,29 @@ def comparable(name: bytes, reply: Reply, *, keeps_order: bool) -> object:
         return reply.mark, float(reply.text or b"") + 0.0 if is_score else reply.text
     items = [comparable(name, item, keeps_order=keeps_order) for item in reply.items]
     if name in UNORDERED and not keeps_order and all(item.items is None for item in reply.items):
-        return reply.mark, sorted(map(str, zip(*[iter(items)] * UNORDERED[name], strict=True)))
+        return reply.mark, sorted(zip(*[iter(items)] * UNORDERED[name], strict=True), key=str)
     return reply.mark, items
+
+
+def comparable_stream(name: bytes, reply: Reply, left_out: tuple[bytes, ...]) -> object:
+    """Return the reply of a stream command without times, and without the fields that are `left_out`."""
+    if reply.items is None:
+        return reply.mark, reply.text
+    items = list(reply.items)
+    if name == b"XINFO" and items and items[0].text in (b"name", b"length"):
+        return reply.mark, [
+            (
+                key.text,
+                value.text == b"-1"
+                if key.text in _STREAM_TIMES
+                else comparable_stream(name, value, left_out),
+            )
+            for key, value in zip(items[::2], items[1::2], strict=True)
+            if key.text not in left_out
+        ]
+    if [item.mark for item in items[-2:]] == [":", ":"]:
+        del items[-2]  # the time of a delivery
+    return reply.mark, [comparable_stream(name, item, left_out) for item in items]
 
 
 def is_left_out(args: list[bytes], *, is_7_0: bool) -> bool:

@@ -11,6 +11,12 @@ from typing import Any, Final
 
 import pytest
 
+from tests.compat.differential.later_releases import (
+    HASH_EXPIRY_OF_REDIS,
+    HASH_EXPIRY_OF_VALKEY,
+    REDIS,
+    VALKEY,
+)
 from tests.compat.differential.twins import Twins
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows
@@ -19,28 +25,14 @@ from tests.support.programs import running_redis
 from tests.support.wire import Wire
 from tests.unit.server.core.commands.data.random_commands import RandomCommands, use_tiny_pages
 
-REDIS: Final = "redis-server-8.8"
-VALKEY: Final = "valkey-server"
 pytestmark = pytest.mark.needs_tool(REDIS, VALKEY)
 
 _NAMES: Final = (
     "hexpire hpexpire hexpireat hpexpireat hexpiretime hpexpiretime httl hpttl hpersist hgetex hsetex"
 )
-_AT: Final = "9000000000|9000000001|9000000002"
-_AT_MS: Final = "9000000000000|9000000000001|9000000001500"
-_FIELDS: Final = "FIELDS 4 name name name name"
-_PAIRS: Final = "FIELDS 3 name value name value name value"
-_USUAL: Final = f"""HSET key <name value>; HSET key name value; HSETNX key name 1; HDEL key <name>; HLEN key;
+_USUAL: Final = """HSET key <name value>; HSET key name value; HSETNX key name 1; HDEL key <name>; HLEN key;
     HINCRBY key name 2; HMGET key <name>; HGET key name; HSTRLEN key name; HGETDEL key FIELDS 1 name;
-    RENAME key key; COPY key key REPLACE; HPEXPIRETIME key {_FIELDS}"""
-_OF_REDIS: Final = f"""HEXPIREAT key {_AT}|5 [NX|XX|GT|LT] {_FIELDS};
-    HPEXPIREAT key {_AT_MS} {_FIELDS} [NX|GT|LT]; HGETEX key EX|PX 0 FIELDS 1 name;
-    HEXPIRE|HPEXPIRE key 0 [NX|XX|GT|LT] FIELDS 1 name; HEXPIRETIME|HPEXPIRETIME key {_FIELDS};
-    HPERSIST key {_FIELDS}; HGETEX key [PXAT {_AT_MS}|5] {_FIELDS} [PERSIST];
-    HSETEX key [FNX|FXX] [EXAT {_AT}|5] {_PAIRS} [KEEPTTL]; HSETEX key PXAT {_AT_MS} {_PAIRS};
-    HSETEX key FNX|FXX PXAT {_AT_MS} FIELDS 1 name value; HTTL|HPTTL {{c}}other FIELDS 1 a"""
-_OF_VALKEY: Final = f"""HPEXPIREAT key {_AT_MS} [XX] [GT|LT] {_FIELDS}; DEL key;
-    HSETEX key NX|XX [FNX|FXX] [PXAT {_AT_MS}] FIELDS 1 name value; HSETEX key [NX|XX] KEEPTTL {_PAIRS}"""
+    RENAME key key; COPY key key REPLACE; HPEXPIRETIME key FIELDS 4 name name name name"""
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +71,8 @@ def test_random_commands_have_the_replies_and_events_of_their_reference(
         subscribers.agree("PSUBSCRIBE *")
         for number in range(700):
             is_tested = random.randrange(2) == 0
-            templates = (_OF_REDIS if program == REDIS else _OF_VALKEY) if is_tested else _USUAL
+            tested = HASH_EXPIRY_OF_REDIS if program == REDIS else HASH_EXPIRY_OF_VALKEY
+            templates = tested if is_tested else _USUAL
             args = commands.draw(random.choice(templates.split(";")))
             script = [b"EVAL", b"return redis.pcall(unpack(ARGV))", b"0"] if number % 4 == 0 else []
             is_relative = {b"HEXPIRE", b"HPEXPIRE", b"EX", b"PX"} & set(args)

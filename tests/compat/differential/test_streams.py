@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
+from tests.compat.collection_replies import OWN_STREAM_FIELDS, comparable_stream
 from tests.compat.differential.command_sets import COMMANDS_COUNT
-from tests.compat.differential.replies import Reply, ReplyReader
+from tests.compat.differential.replies import ReplyReader
 from tests.support.driven.cluster import three_nodes
 from tests.support.effort import seeds
 from tests.support.programs import running_redis
@@ -19,27 +20,9 @@ from tests.unit.server.core.commands.data.random_streams import RandomStreamComm
 pytestmark = pytest.mark.needs_tool("redis-server")
 
 
-_TIMES = (b"idle", b"inactive", b"seen-time", b"active-time")
-_OWN_FIELDS = (b"radix-tree-keys", b"radix-tree-nodes")
 #: Redis 7.0 does not have these, or computes them in another way.
 _NEWER_FIELDS = (b"inactive", b"active-time", b"lag", b"entries-read")
 _SCRIPT = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))"
-
-
-def comparable(name: bytes, reply: Reply, left_out: tuple[bytes, ...]) -> object:
-    """Return a reply without times, and without the fields that are `left_out`."""
-    if reply.items is None:
-        return reply.mark, reply.text
-    items = list(reply.items)
-    if name == b"XINFO" and items and items[0].text in (b"name", b"length"):
-        return reply.mark, [
-            (key.text, value.text == b"-1" if key.text in _TIMES else comparable(name, value, left_out))
-            for key, value in zip(items[::2], items[1::2], strict=True)
-            if key.text not in left_out
-        ]
-    if [item.mark for item in items[-2:]] == [":", ":"]:
-        del items[-2]  # the time of a delivery
-    return reply.mark, [comparable(name, item, left_out) for item in items]
 
 
 def drawn(random: Random, commands: RandomStreamCommands) -> list[bytes]:
@@ -80,7 +63,7 @@ def test_random_commands_match_redis(
     commands = RandomStreamCommands(random, size)
     with running_redis(tmp_path) as port, Wire(port, protocol=protocol) as redis:
         is_7_0 = b"redis_version:7.0" in redis.call("INFO", "server")
-        left_out = _OWN_FIELDS + _NEWER_FIELDS * is_7_0
+        left_out = OWN_STREAM_FIELDS + _NEWER_FIELDS * is_7_0
         for number in range(COMMANDS_COUNT):
             if number % (COMMANDS_COUNT // 4) == 0:
                 assert cluster.leader is not None
@@ -106,7 +89,7 @@ def test_random_commands_match_redis(
             theirs = ReplyReader().feed(b"".join(map(redis.raw_reply, requests)))[-1]
             if is_7_0 and "Unbalanced" in str(theirs) and "Unbalanced" in str(ours):
                 continue
-            mine, other = (str(comparable(args[0], each, left_out)) for each in (ours, theirs))
+            mine, other = (str(comparable_stream(args[0], each, left_out)) for each in (ours, theirs))
             assert mine == other, requests
             if is_7_0 and not (theirs.items[0] if len(requests) > 1 and theirs.items else theirs).is_error:
                 create_consumer(redis, args)

@@ -59,6 +59,13 @@ def use_tiny_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(btree, f"{name}_MAX", value)
 
 
+def name_of(number: int) -> bytes:
+    """Return the field, member or item with this number."""
+    if number % 97 == 96:
+        return b"long" * 400 + b"%d" % number
+    return (b"%d", b"\xff\x00%d", b"name %20d")[number % 3] % number if number else b""
+
+
 class RandomCommands:
     """Commands of one family on a few keys of one slot, whose collections have about `size` elements."""
 
@@ -95,10 +102,7 @@ class RandomCommands:
             case "key":
                 return random.choice(self.keys) if random.randrange(30) else b"{c}other"
             case "name":
-                number = random.randrange(self._size)
-                if number % 97 == 96:
-                    return b"long" * 400 + b"%d" % number
-                return (b"%d", b"\xff\x00%d", b"name %20d")[number % 3] % number if number else b""
+                return name_of(random.randrange(self._size))
             case "value":
                 return self._word(random.choice(("rank", "score", "name")))
             case "count":

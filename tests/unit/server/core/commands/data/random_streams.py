@@ -22,14 +22,16 @@ _RARE: Final = """XTRIM key MAXLEN [=] count [LIMIT count]; XTRIM key MINID [=] 
     XADD key MAXLEN|MINID [=] count new name value; XGROUP SETID key group 0|$|id|- [ENTRIESREAD rank];
     XGROUP DELCONSUMER key group consumer; XSETID key id|new [ENTRIESADDED count] [MAXDELETEDID id];
     DEL|TYPE|GET|LLEN key; OBJECT ENCODING key; COPY key key [REPLACE]; RENAMENX key key; SET {c}other 1"""
+STREAM_TEMPLATES: Final = ";".join((_FREQUENT, _COMMON, _RARE))
 
 
 class RandomStreamCommands(RandomCommands):
     """Commands whose ids are mostly among the latest `size`."""
 
-    def __init__(self, random: Random, size: int) -> None:
+    def __init__(self, random: Random, size: int, last_ms: int = 0) -> None:
         super().__init__(random, "list", size)
-        self.keys, self._last_ms = [b"{c}a", b"{c}b"], 0
+        self.keys = [b"{c}a", b"{c}b"]
+        self._last_ms = last_ms
 
     def template(self) -> str:
         (templates,) = self._random.choices((_FREQUENT, _COMMON, _RARE), (8, 10, 40 / self._size))
