@@ -349,7 +349,47 @@ WRITES = [
     (b"0", b"NUMPOWBY . -1", Error("ERR numeric overflow"), b"0"),
     (b"-8", b"NUMPOWBY . 0.5", Error("ERR result is not a number"), b"-8"),
     (b"2.0", b"NUMPOWBY . 5000", Error("ERR result is not a number"), b"2.0"),
+    (b'{"a":1,"b":1}', b"MSET $.a 2 k $.b 3", OK, b'{"a":2,"b":3}'),
+    (b'{"a":1,"b":1}', b'MERGE $ {"a":null,"c":2}', OK, b'{"b":1,"c":2}'),
+    (b'[[1],2,"x"]', b"CLEAR $[*]", 2, b'[[],0,"x"]'),
+    (b'["a",1]', b'STRAPPEND $[*] "bc"', [3, None], b'["abc",1]'),
+    (b"[[1],2]", b"ARRAPPEND $[*] 3 4", [3, None], b"[[1,3,4],2]"),
+    (b"[1,2,3]", b"ARRINSERT . -1 8 9", 5, b"[1,2,8,9,3]"),
+    (b"[1,2,3]", b"ARRPOP . 1", b"2", b"[1,3]"),
+    (b"[1,2,3,4]", b"ARRTRIM . 1 -2", 2, b"[2,3]"),
 ]
+#: Reads of `DOCUMENT`, and their replies in RESP2.
+READS = {
+    b"GET k .s": b'"hey"',
+    b"MGET k none .limit": [b"2", None],
+    b"TYPE k $.o.*.n": [b"integer", b"string", b"boolean"],
+    b"STRLEN k $['s','a']": [3, None],
+    b"ARRLEN k $['s','a']": [None, 5],
+    b"ARRINDEX k .a 3": 3,
+    b"ARRINDEX k .a 3 0 3": -1,
+    b"OBJLEN k $['o','a']": [3, None],
+    b"OBJKEYS k .o": [b"x", b"y", b"z"],
+    b"RESP k .o.x": [Simple("{"), b"n", 1],
+    b"DEBUG MEMORY k .a": 11,
+    b"DEBUG FIELDS k .o": 6,
+    b"DEBUG DEPTH k": 3,
+}
+
+
+def test_the_tables_have_every_json_command() -> None:
+    """The recording of Redis has no JSON commands, so `READS` and `WRITES` check each reply and effect."""
+    table = Replica().commands
+    specs = [spec for command in table for spec in command.subcommands.values() or [command]]
+    requests = [*READS, *(write for before, write, _, after in WRITES if after != before)]
+    listed = {table.find((b"JSON." + request).split()[:2]) for request in requests}
+    missing = [spec.name for spec in specs if spec.name.startswith(b"json.") and spec not in listed]
+    assert missing == [b"json.debug|help"]
+
+
+@pytest.mark.parametrize("read", READS)
+def test_reads_describe_the_selected_values(read: bytes) -> None:
+    reply = holding(DOCUMENT).read(*(b"JSON." + read).split())
+    assert encode(reply, RESP2) == encode(READS[read], RESP2)
 
 
 @pytest.mark.parametrize(("before", "write", "reply", "after"), WRITES)
