@@ -61,7 +61,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help help-all run test static check fix docs reference \
 	test-slow test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
 	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
-	soak soak-mixed endurance coverage bench fault-table fixtures lock clean install-test-tools install-apps \
+	soak soak-mixed endurance coverage bench fault-table fixtures record-replies lock clean install-test-tools install-apps \
 	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels check-lock
 
 help:
@@ -106,6 +106,7 @@ help-all:
 	@echo "  make wheel             build a compiled wheel in dist/"
 	@echo "  make dist              build the release artifacts in dist/"
 	@echo "  make fixtures          record this version's format fixtures in tests/smoke/formats"
+	@echo "  make record-replies    record the replies of Redis that 'make test' compares with"
 	@echo "  make lock              update the lock files; add LOCK_ARGS=--upgrade for the latest versions"
 	@echo "  make check-lock        check that the locked dependencies have wheels for all supported platforms"
 
@@ -186,6 +187,10 @@ test-lowest: $(VENV)/.installed-uv
 
 fixtures: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.smoke.formats
+
+record-replies: export PATH := $(CURDIR)/.tools/bin:$(PATH)
+record-replies: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.compat.differential.recording
 
 coverage: $(VENV)/.installed-dev
 	$(BIN)/python $(PYTEST) --cov --cov-report=term --cov-report=html tests/simulation tests/unit

@@ -46,9 +46,10 @@ TEMPLATES = {
 class GeoAndSortCommands(RandomCommands):
     """Positions lie around one place, at distances from a kilometer to the whole Earth."""
 
-    def __init__(self, random: Random, size: int) -> None:
+    def __init__(self, random: Random, size: int, place: tuple[float, float] | None = None) -> None:
         super().__init__(random, "list", size)
-        self._place = {"x": random.choice((0, 13, 179.9, -100)), "y": random.choice((0, 52, -70, 84))}
+        x, y = place or (random.choice((0, 13, 179.9, -100)), random.choice((0, 52, -70, 84)))
+        self._place = {"x": x, "y": y}
 
     def _word(self, kind: str) -> bytes:
         random = self._random

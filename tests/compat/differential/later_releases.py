@@ -8,7 +8,7 @@ from typing import Any, Final
 REDIS: Final = "redis-server-8.8"
 VALKEY: Final = "valkey-server"
 #: raftkv leaves out these fields of XINFO STREAM.
-_UNUSED_PRODUCERS: Final = dict.fromkeys((b"idmp-duration", b"idmp-maxsize"), 100) | dict.fromkeys(
+UNUSED_PRODUCERS: Final = dict.fromkeys((b"idmp-duration", b"idmp-maxsize"), 100) | dict.fromkeys(
     (b"pids-tracked", b"iids-tracked", b"iids-added", b"iids-duplicates"), 0
 )
 
@@ -131,6 +131,6 @@ def comparable(args: list[bytes], reply: Any) -> str:
     elif args[0] in (b"XPENDING", b"XREADGROUP"):
         reply = without_idle_times(reply)
     elif args[:2] == [b"XINFO", b"STREAM"] and isinstance(reply, list):
-        fields = _UNUSED_PRODUCERS | dict(zip(reply[::2], reply[1::2], strict=True))
+        fields = UNUSED_PRODUCERS | dict(zip(reply[::2], reply[1::2], strict=True))
         reply = sorted(item for item in fields.items() if not item[0].startswith(b"radix"))
     return repr(reply)
