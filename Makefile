@@ -330,9 +330,10 @@ $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --no-compile --editable '.[test,dev]' || $(ADVISE)
 	@touch $@ $(VENV)/.installed $(VENV)/.installed-test
 
-# Precompile the test modules so that each worker does not have to. Errors are left for the test run to report.
+# Precompile the test modules, in two halves, so that each worker does not have to. Errors are left for the test run to report.
+COLLECT := $(BIN)/python -m pytest --collect-only >/dev/null
 $(VENV)/.tests-compiled: $(VENV)/.installed-test
-	-$(BIN)/python -m pytest --collect-only $(QUICK_SUITES) >/dev/null
+	$(COLLECT) tests/unit/server & $(COLLECT) $(QUICK_SUITES) --ignore tests/unit/server; wait
 	@touch $@
 
 $(VENV)/.installed-ops: $(VENV)/.installed-dev
