@@ -1,11 +1,11 @@
 # `make run` and `make test` require only Python 3.11 to 3.14, git and make.
 
 OTHER_PYTHONS := 3.12 3.13 3.14
-CHECK_PYTHON := -B -c 'import raftkv, sys; sys.exit(raftkv.unsupported_reason() or 0)'
+CHECK_PYTHON_ARGS := -B -c 'import raftkv, sys; sys.exit(raftkv.unsupported_reason() or 0)'
 # By default, the first supported Python on PATH. If there is none, python3 prints what to install.
 ifndef PYTHON
 PYTHON := $(shell for each in python3 $(addprefix python,3.11 $(OTHER_PYTHONS)); do \
-	$$each $(CHECK_PYTHON) 2>/dev/null && echo $$each && exit; done; echo python3)
+	$$each $(CHECK_PYTHON_ARGS) 2>/dev/null && echo $$each && exit; done; echo python3)
 endif
 VENV := .venv
 BIN := $(VENV)/bin
@@ -66,7 +66,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make run           start a three-node cluster on this machine"
-	@echo "make test          run the quick tests, in about two minutes"
+	@echo "make test          run the quick tests, in two to four minutes"
 	@echo "make check         run the static checks and the quick tests"
 	@echo "make fix           apply formatter and linter fixes"
 	@echo ".ci/run            run the full CI suite; installs system packages"
@@ -313,7 +313,7 @@ install-apps: $(APPS_INSTALLED)
 
 # Stamp files are written last, so that an interrupted step runs again.
 $(VENV)/.made:
-	@$(PYTHON) $(CHECK_PYTHON)
+	@$(PYTHON) $(CHECK_PYTHON_ARGS)
 	$(PYTHON) -m venv --clear $(VENV)
 	@touch $@
 

@@ -55,7 +55,7 @@ _IN_CLOUD = {
     "ext4": ("mix", "mix-8", "fixed-rate", "set", "alone", "follower", "bullmq", "bullmq-1", "celery-1"),
     "XFS": ("set", "alone"),
 }
-#: Shorter runs can miss the flushes and compactions that a lasting load causes.
+#: Shorter runs can miss the flushes and compactions that a sustained load causes.
 _PUBLISHED_SECONDS_MIN = 5.0
 _STARTS_COUNT = 3
 

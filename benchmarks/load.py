@@ -28,7 +28,7 @@ from tests.support.wire import LOOPBACK, packed
 #: The length of the warm-up, relative to the run.
 WARM_UP_SHARE = 0.25
 #: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
-_PREPARED_OPERATIONS_MAX = 500_000
+_PREPARED_OPERATIONS_MAX = 2_000_000
 #: A sustained run ends after this time, even if it has requests left.
 _SUSTAINED_SECONDS_MAX = 40
 _READ_BYTES = 1 << 16

@@ -112,8 +112,7 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
     The commit is omitted, because docs/internals/verification.md lists the commits of all measurements.
     """
     parts = {name: re.sub(r"\sat\scommit\s\w+", "", text) for name, text in parts.items()}
-    texts = {page: page.read_text(encoding="utf-8") for page in pages}
-    known = {place[2]: place[0] for text in texts.values() for place in REGION.finditer(text)} | parts
+    known = published_parts(pages) | parts
     for name, (heading, sources) in _SHORT_TABLES.items():
         if parts.keys() & sources:
             parts[name] = _shortened([known[source] for source in sources if source in known], heading)
@@ -122,8 +121,14 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
         opening, name, closing = place.groups()
         return f"{opening}\n{parts[name]}\n\n{closing}" if name in parts else place[0]
 
-    for page, text in texts.items():
-        page.write_text(REGION.sub(replaced, text), encoding="utf-8")
+    for page in pages:
+        page.write_text(REGION.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+def published_parts(pages: Sequence[Path]) -> dict[str, str]:
+    """Return the parts that these pages show, with their markers, by name."""
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+    return {place[2]: place[0] for place in REGION.finditer(text)}
 
 
 def _shortened(summaries: Sequence[str], heading: str) -> str:

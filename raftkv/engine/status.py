@@ -20,7 +20,7 @@ SafeguardFault = Literal["", "row mismatch", "not compared", "not scrubbed"]
 
 
 class FailureCode(StrEnum):
-    """Why an admin request failed, for the reasons that callers must tell apart."""
+    """Why an admin request failed. The value is the prefix of the error reply."""
 
     OTHER = "ERR"
     #: No node is waiting to join at the address to be added.

@@ -47,8 +47,10 @@ def comparable_stream(name: bytes, reply: Reply, left_out: tuple[bytes, ...]) ->
             for key, value in zip(items[::2], items[1::2], strict=True)
             if key.text not in left_out
         ]
-    if [item.mark for item in (*items[:1], *items[-2:])] == ["$", ":", ":"]:
-        del items[-2]  # the time of a delivery
+    # id, perhaps the consumer, delivery time, delivery count
+    is_pending_entry = [item.mark for item in (*items[:1], *items[-2:])] == ["$", ":", ":"]
+    if is_pending_entry:
+        del items[-2]
     return reply.mark, [comparable_stream(name, item, left_out) for item in items]
 
 

@@ -154,10 +154,9 @@ class Supervisor:
             answering = [node.id for node in now[1].nodes if node.reachable]
             if shape.shards and answering and await self._maybe_stop_removed_shards(answering[0]):
                 continue  # the status of removed shards would look like an outage
+            group_name = "the shard" if shape.shards else "the cluster"
             for number, status in now.items():
-                for line in changes(
-                    before.get(number), status, "the shard" if shape.shards else "the cluster"
-                ):
+                for line in changes(before.get(number), status, group_name):
                     self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
             # A quorum may exist before node 1 is up. Wait for the node that the instructions refer to.

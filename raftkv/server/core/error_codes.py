@@ -10,9 +10,11 @@ from raftkv.engine.status import FailureCode
 class ErrorCode(StrEnum):
     """The prefix of an error reply to an admin command. Tools match on it, never on the message text."""
 
+    # The codes of the engine's `Failed` outcomes.
     OTHER = FailureCode.OTHER
     NOT_JOINING = FailureCode.NOT_JOINING
     NOT_CAUGHT_UP = FailureCode.NOT_CAUGHT_UP
+
     #: A follower's reply on the standalone port, whose clients do not support MOVED.
     NOT_LEADER = "NOTLEADER"
     #: The node is waiting to bootstrap or join a cluster.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 REDIS: Final = "redis-server-8.8"
 VALKEY: Final = "valkey-server"
@@ -19,16 +19,27 @@ _EXTREMES: Final = "9223372036854775807|-9223372036854775808"
 _EXPIRY: Final = "[EXAT 1|9000000000|9000000001|9000000002] [ENX]"
 #: The ids are in the future, so that `*` gives both servers the same id, and no message expires.
 _FUTURE: Final = "9000000000000-1|9000000000000-2|9000000000000-3"
-#: By family: its reference, commands that prepare and show the data, and the commands under test. See
-#: `random_commands.TEMPLATES`. Only the latter are also sent with invalid arguments.
+
+
+class Family(NamedTuple):
+    """Templates for related commands; see `random_commands.TEMPLATES`."""
+
+    #: The reference server.
+    program: str
+    #: The commands that prepare and show the data.
+    usual: str
+    #: The commands under test, which are also sent with invalid arguments.
+    tested: str
+
+
 FAMILIES: Final = {
-    "strings": (
+    "strings": Family(
         REDIS,
         "DEL key; EXPIRETIME key; MGET key key; SADD {c}other a",
         """MSETEX 1 key name [NX|XX] [KEEPTTL]; MSETEX 2 key name key name [NX|XX] [EXAT 9000000000];
         MSETEX 3 key a key b key c [PXAT 9100000000000] [XX]""",
     ),
-    "overwrites": (
+    "overwrites": Family(
         REDIS,
         """DEL key; SADD key a; GEOADD key 1 1 a; INCR|GETDEL key; APPEND|SETNX|GETSET key 1; HSET key a b;
         SETBIT key 300000 1; SET key 1 [EX 9000] [NX|XX]; SETEX key 9000 1; MSET|MSETNX key 1 key 2;
@@ -36,37 +47,37 @@ FAMILIES: Final = {
         ZRANGESTORE key key 0 -1; SORT key ALPHA STORE key; GEORADIUS key 1 1 1 km STORE key""",
         "BITOP OR key key; SADD key a",
     ),
-    "comparisons": (
+    "comparisons": Family(
         REDIS,
         f"SET key a|b; GET key; SADD {{c}}other a; SETBIT key 900000 1; SET key a IFDEQ|IFDNE {_DIGESTS} GET",
         f"""SET key a|b IFEQ|IFNE a|b [GET]; DELEX key [IFEQ|IFNE a|b]; DIGEST key;
         SET key a|b IFDEQ|IFDNE {_DIGESTS} [KEEPTTL]; DELEX key IFDEQ|IFDNE {_DIGESTS}""",
     ),
-    "counters": (
+    "counters": Family(
         REDIS,
         f"SET key rank|{_EXTREMES}; DEL key; GET key; EXPIRETIME key; SADD {{c}}other a",
         f"""INCREX key [BYINT rank|{_EXTREMES}] [LBOUND rank] [UBOUND rank] [SATURATE] {_EXPIRY};
         INCREX key BYINT rank|{_EXTREMES} [SATURATE] [PERSIST];
         INCREX key BYFLOAT score|0.1|1e4932 [LBOUND score] [UBOUND score] [SATURATE] {_EXPIRY}""",
     ),
-    "bits": (
+    "bits": Family(
         REDIS,
         "SET key name; SETBIT key 3|900|300000 1; DEL key; GET key; SADD {c}other a",
         "BITOP DIFF|DIFF1|ANDOR|ONE|AND|XOR key key [key] [key] [key]",
     ),
-    "hashes": (
+    "hashes": Family(
         REDIS,
         "HSET key <name value>; HLEN key; SET {c}other a",
         """HGETDEL key FIELDS 1 name; HGETDEL key FIELDS 5 name name name name name;
         HSCAN key 0 [NOVALUES] [MATCH *1*] COUNT 100000 [NOVALUES]""",
     ),
-    "sorted sets": (
+    "sorted sets": Family(
         REDIS,
         "ZADD key <rank name>; SADD {c}other <name>; ZRANGE key 0 -1 WITHSCORES",
         """ZUNION|ZINTER 3 key key key [WEIGHTS rank rank inf|-inf|rank] AGGREGATE COUNT WITHSCORES;
         ZUNIONSTORE|ZINTERSTORE key 2 key key [WEIGHTS rank rank] AGGREGATE COUNT""",
     ),
-    "streams": (
+    "streams": Family(
         REDIS,
         """XADD key new name value; XADD key new a b; XADD key new a b; XADD key new a b; XADD key new a b;
         XGROUP CREATE key group 0|$; XREADGROUP GROUP group c COUNT count STREAMS key >; XACK key group <id>;
@@ -75,7 +86,7 @@ FAMILIES: Final = {
         XACKDEL key group IDS 1 id {_POLICY}; XTRIM key MAXLEN count {_POLICY}; XTRIM key MINID id {_POLICY};
         XADD key {_POLICY} MAXLEN count new a b""",
     ),
-    "claims": (
+    "claims": Family(
         REDIS,
         """XADD key new name value; XADD key new a b; XADD key new a b; XGROUP CREATE key group 0;
         XREADGROUP GROUP group consumer COUNT count STREAMS key >; XACK key group id; XPENDING key group;
@@ -85,7 +96,7 @@ FAMILIES: Final = {
         """XNACK key group SILENT|FAIL|FATAL IDS 3 id id id [RETRYCOUNT count] [FORCE];
         XREADGROUP GROUP group consumer [COUNT count] CLAIM idle [NOACK] STREAMS key >|>|>|0""",
     ),
-    "producers": (
+    "producers": Family(
         REDIS,
         f"""XADD key {_FUTURE} a b; XTRIM key MAXLEN 5; XINFO STREAM key; COPY key key REPLACE;
         XADD key NOMKSTREAM IDMP a|b a|b|c|d * a b; XADD key NOMKSTREAM IDMPAUTO a|b * a|b a|b [a a|b]""",
@@ -93,7 +104,7 @@ FAMILIES: Final = {
         XIDMPRECORD key a|b a|b|c|d {_FUTURE};
         XCFGSET key [IDMP-DURATION 100|900] [IDMP-MAXSIZE 2|3|3|3]""",
     ),
-    "valkey": (
+    "valkey": Family(
         VALKEY,
         "SET key a|b; GET key; ZADD {c}other <rank name>",
         "DELIFEQ key a|b; ZSCAN {c}other 0 [MATCH *1*] COUNT 100000 NOSCORES",

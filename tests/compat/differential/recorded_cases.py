@@ -28,6 +28,8 @@ from tests.unit.server.core.commands.data.random_commands import TEMPLATES, Rand
 from tests.unit.server.core.commands.data.random_streams import STREAM_TEMPLATES, RandomStreamCommands
 from tests.unit.server.rdb.payloads import PAYLOADS
 
+#: The keys with many elements. `g` is the copy of `a` that the geo templates use.
+LARGE_KEYS: Final = frozenset({b"a", b"b", b"g"})
 _REDIS_7: Final = "redis-server"
 #: Number of distinct elements in requests. Most of them are in `a`, in `b`, or in both.
 _SIZE: Final = 30
@@ -57,16 +59,17 @@ class Case:
     data: str
     templates: str
     #: Reads of the state that `contents.content` leaves out. KEY stands for the key.
-    looks: str = "PEXPIRETIME KEY"
+    extra_reads: str = "PEXPIRETIME KEY"
     #: True if the collections are inline by default, and paged with `use_tiny_pages`.
     has_both_layouts: bool = True
     draw: Callable[[Random, str], list[bytes]] = _draw
 
 
 def _filled(line: str) -> str:
-    """Return the requests that create the keys.
+    """Return the requests that create the keys. `line` adds one element to `{key}`.
 
-    `line` adds the element number `n`, which is named `name`. The values of `few` and `digit` repeat.
+    It may use `{n}` (the element's number), `{name}`, `{few}` (a name that repeats, for duplicates in lists)
+    and `{digit}` (for equal scores).
     """
     numbers = {"a": range(24), "b": range(9, 27), "c": [3], "d": range(16)}
     lines = [
@@ -92,7 +95,7 @@ _STREAMS: Final = _filled("XADD {key} {n}-1 f {n}") + (
     XREADGROUP GROUP g c COUNT 14 STREAMS a >; XREADGROUP GROUP g "" COUNT 6 STREAMS a b > >;
     XCLAIM a g "\x00" 0 12-1 14-1 19-1 IDLE 9000000; XDEL a 14-1; XGROUP CREATE c "" 0"""
 )
-_PENDING: Final = r"PEXPIRETIME KEY; XPENDING KEY g IDLE 5000000 - + 99; XINFO STREAM KEY FULL COUNT 0"
+_STREAM_READS: Final = r"PEXPIRETIME KEY; XPENDING KEY g IDLE 5000000 - + 99; XINFO STREAM KEY FULL COUNT 0"
 _BITS: Final = f"""SET a foobar; SET b {"xyz" * 7000}; SET c {"x" * 17000}; SETRANGE c 65535 yz;
     EXPIREAT c 9000000001; RPUSH list a"""
 
@@ -110,7 +113,9 @@ CASES: Final = {
         REDIS,
         _STRINGS,
         # hiredis cannot parse the largest long double.
-        ";".join(FAMILIES[name][2] for name in ("strings", "comparisons", "counters")).replace("|1e4932", ""),
+        ";".join(FAMILIES[name].tested for name in ("strings", "comparisons", "counters")).replace(
+            "|1e4932", ""
+        ),
         has_both_layouts=False,
     ),
     "one key": Case(VALKEY, "SET a b", "RANDOMKEY; DELIFEQ key a|b", has_both_layouts=False),
@@ -128,7 +133,7 @@ CASES: Final = {
         SET key name EX|PX 123000000; GETEX c EX|PX 123000000; HTTL|HPTTL key FIELDS 2 name name;
         HEXPIRE|HPEXPIRE key 123000000 FIELDS 2 name name; HGETEX key EX|PX 123000000 FIELDS 1 name;
         HSETEX key EX|PX 123000000 FIELDS 1 name 1; RESTORE none 123000000 payload""",
-        looks=f"PTTL KEY; HPTTL KEY {_FIELDS}",
+        extra_reads=f"PTTL KEY; HPTTL KEY {_FIELDS}",
     ),
     "bitmaps": Case(
         VALKEY,
@@ -139,7 +144,7 @@ CASES: Final = {
         has_both_layouts=False,
         draw=_draw_bits,
     ),
-    "later bitmaps": Case(REDIS, _BITS, FAMILIES["bits"][2], has_both_layouts=False),
+    "later bitmaps": Case(REDIS, _BITS, FAMILIES["bits"].tested, has_both_layouts=False),
     # `a` is sparse, `b` is dense, and `c` becomes dense with a few more elements.
     "hyperloglogs": Case(
         _REDIS_7,
@@ -155,12 +160,16 @@ CASES: Final = {
     "expiring hashes": Case(
         REDIS,
         f"{_HASHES}; HPEXPIREAT a 9000000000500 {_SOME_FIELDS}; HEXPIREAT d 9000000001 FIELDS 1 3",
-        f"""{HASH_EXPIRY_OF_REDIS}; {FAMILIES["hashes"][2]}; HSET|HINCRBY|HINCRBYFLOAT a name 2;
+        f"""{HASH_EXPIRY_OF_REDIS}; {FAMILIES["hashes"].tested}; HSET|HINCRBY|HINCRBYFLOAT a name 2;
         HDEL a <name>; HGETALL a; HGET a name; HSET d new 1""",
-        looks=f"PEXPIRETIME KEY; HPEXPIRETIME KEY {_FIELDS}",
+        extra_reads=f"PEXPIRETIME KEY; HPEXPIRETIME KEY {_FIELDS}",
     ),
     "expiring hashes of Valkey": Case(
-        VALKEY, _HASHES, HASH_EXPIRY_OF_VALKEY, looks=f"HPEXPIRETIME KEY {_FIELDS}", has_both_layouts=False
+        VALKEY,
+        _HASHES,
+        HASH_EXPIRY_OF_VALKEY,
+        extra_reads=f"HPEXPIRETIME KEY {_FIELDS}",
+        has_both_layouts=False,
     ),
     "lists": Case(
         _REDIS_7, _filled("RPUSH {key} {few}"), f"{TEMPLATES['list']}; {POPS['list']}; LREM a 0|1|-2 1|3|9"
@@ -177,7 +186,7 @@ CASES: Final = {
         f"""{TEMPLATES["sorted set"]}; {POPS["sorted set"]}; ZRANDMEMBER c [-3];
         ZRANDMEMBER key 99 [WITHSCORES]""",
     ),
-    "later sorted sets": Case(REDIS, _SORTED_SETS, FAMILIES["sorted sets"][2]),
+    "later sorted sets": Case(REDIS, _SORTED_SETS, FAMILIES["sorted sets"].tested),
     "equal scores": Case(
         _REDIS_7,
         _filled("ZADD {key} 0 {name}"),
@@ -209,19 +218,22 @@ CASES: Final = {
         _STREAMS,
         STREAM_TEMPLATES.replace("ENTRIESREAD rank", "ENTRIESREAD -1|0")
         + "; XGROUP SETID a g 5 ENTRIESREAD 6",
-        looks=_PENDING,
+        extra_reads=_STREAM_READS,
     ),
     "later streams": Case(
-        REDIS, _STREAMS, f"{FAMILIES['streams'][2]}; {FAMILIES['claims'][2]}", looks=_PENDING
+        REDIS,
+        _STREAMS,
+        f"{FAMILIES['streams'].tested}; {FAMILIES['claims'].tested}",
+        extra_reads=_STREAM_READS,
     ),
     # The ids are in the future, so that `*` does not depend on the clock.
     "producers": Case(
         REDIS,
         """XADD a 9000000000000-1 a b; XCFGSET a IDMP-MAXSIZE 2; XADD a IDMP a a * a b;
         XADD a IDMPAUTO a * a b""",
-        FAMILIES["producers"][2].replace("key", "a")
+        FAMILIES["producers"].tested.replace("key", "a")
         + "; XADD a IDMP a a|b|c * a b; XADD a IDMPAUTO a * a a|b",
-        looks="XINFO STREAM KEY",
+        extra_reads="XINFO STREAM KEY",
         has_both_layouts=False,
     ),
     **{
@@ -229,7 +241,7 @@ CASES: Final = {
             REDIS,
             ";".join(layout.create),
             f"{layout.edit}; {layout.read}; COPY|RENAME KEY new; MOVE KEY 1; DEL|TYPE KEY; SET KEY 1",
-            looks="PEXPIRETIME KEY; HPEXPIRETIME KEY FIELDS 2 0 1",
+            extra_reads="PEXPIRETIME KEY; HPEXPIRETIME KEY FIELDS 2 0 1",
             has_both_layouts=False,
         )
         for name, layout in LAYOUTS.items()

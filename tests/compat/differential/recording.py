@@ -6,16 +6,17 @@ the lines of the recording are independent of each other:
     # lists                                             the case
     2 LREM a 1 9  ->  :1  ->  a ~5f0e1c22               RESP version, request, reply, changed keys
     3 LLEN a  ->  :24
+    2 MOVE c 1  ->  :1  ->  c deleted, c@1 ~09b1d6e4    `c@1` is the key in database 1
 
-Each value in a reply starts with its RESP type. `~` precedes the checksum of a long reply, or of a key's
-value and expiry times.
+Each value in a reply starts with its RESP type, so null is `$None` in RESP2 and `_""` in RESP3. `~` precedes
+the checksum of a long reply, or of a key's value and expiry times.
 """
 
 from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import cycle
@@ -52,10 +53,18 @@ Ask = Callable[[list[bytes], int], bytes]
 _DRAWS_MAX: Final = 150
 _REQUEST_BYTES_MAX: Final = 130
 _REPLY_BYTES_MAX: Final = 36
-#: The templates whose result is random. The cases have variants that select all elements, or the only one.
+#: Templates with a random result are skipped. The cases have variants that select all or the only element.
 _RANDOM_TEMPLATE: Final = re.compile(r"(SPOP|.RAND\w+) key( \[?(rank|count)|$)")
 #: A request with one of these words has an unordered reply that `comparable` does not sort.
 _SHUFFLED: Final = frozenset({*RANDOM, b"SPOP", b"KEYS", b"SCAN", b"NOVALUES"})
+_EMPTY_REPLY: Final = re.compile(
+    r"""( [][*%~$_:\ ]   # RESP types and brackets
+        | None | "" | 0
+        | none           # TYPE of a missing key
+        | -1 | -2        # no TTL, no key
+        )*""",
+    re.VERBOSE,
+)
 
 
 def requests_in(lines: str) -> list[list[bytes]]:
@@ -93,30 +102,33 @@ def _text_of(value: Any) -> str:
     return quoted(value) if isinstance(value, bytes) else str(value)
 
 
-def state_of(ask: Ask, case: Case, known: dict[str, str], args: list[bytes]) -> dict[str, str]:
+def state_of(
+    ask: Ask, case: Case, before: Mapping[str, str] = {}, args: Sequence[bytes] = ()
+) -> dict[str, str]:
     """Return the content of each key of the first two databases, as text.
 
-    To save time, the keys in `known`, an earlier result, are only read again if `args` names them.
+    To save time, the keys in `before`, an earlier result, are only read again if `args` names them.
     """
     state = {}
     for db in (0, 1):
-
-        def call(*request: bytes, db: int = db) -> Any:
-            return replies_in(ask(list(request), db))[0]
-
-        for key in call(b"KEYS", b"*"):
-            name = quoted(key) + "@1" * db
-            if name in known and key not in args:
-                state[name] = known[name]
-                continue
-            value = content(call, key)
-            if isinstance(value, dict):
-                value = sorted(value.items())
-            elif isinstance(value, tuple):  # the last digits of GEO distances depend on the math library
-                value = value[0], [int(each) if each.is_integer() else f"{each:.10g}" for each in value[1]]
-            looks = requests_in(case.looks.replace("KEY", quoted(key)))
-            state[name] = " ".join([repr(value), *(reply_text(look, ask(look, db)) for look in looks)])
+        for key in replies_in(ask([b"KEYS", b"*"], db))[0]:
+            name = f"{quoted(key)}@{db}" if db else quoted(key)
+            is_untouched = name in before and key not in args
+            state[name] = before[name] if is_untouched else _key_text(ask, case, db, key)
     return state
+
+
+def _key_text(ask: Ask, case: Case, db: int, key: bytes) -> str:
+    value = content(lambda *args: replies_in(ask(list(args), db))[0], key)
+    if isinstance(value, dict):  # a hash
+        value = sorted(value.items())
+    elif isinstance(
+        value, tuple
+    ):  # a sorted set; the last digits of GEO distances depend on the math library
+        members, scores = value
+        value = members, [int(score) if score.is_integer() else f"{score:.10g}" for score in scores]
+    reads = requests_in(case.extra_reads.replace("KEY", quoted(key)))
+    return " ".join([repr(value), *(reply_text(read, ask(read, db)) for read in reads)])
 
 
 def outcome_of(reply: str, before: dict[str, str], after: dict[str, str]) -> str:
@@ -139,7 +151,8 @@ def is_success(args: list[bytes], outcome: str) -> bool:
     """True if a write changed data, or a read returned more than an error, nulls, zeros and empty arrays."""
     if TABLE.resolve(args).route is WRITE:
         return ARROW in outcome
-    return not re.fullmatch(r'-.*|([][*%~$_: ]|None|none|""|-[12]|0)*', outcome)
+    is_error = outcome.startswith("-")
+    return not is_error and not _EMPTY_REPLY.fullmatch(outcome)
 
 
 # -- recording ----------------------------------------------------------------------------------
@@ -160,6 +173,11 @@ def _templates_of(case: Case) -> Iterator[str]:
             yield from (f"{name} {rest}" for name in names.split("|"))
 
 
+def _variants_count(template: str) -> int:
+    """Return roughly how many options and ranges a template has. More variants get more lines."""
+    return min(8, len(re.findall(r"[\[|]|rank|bound|lex|place", template)))
+
+
 def _record(case: Case, port: int) -> Iterator[str]:
     """Yield the lines of a case: for each template, some successes, and about half as many other results."""
     with Wire(port) as resp2, Wire(port, protocol=3) as resp3:
@@ -172,15 +190,17 @@ def _record(case: Case, port: int) -> Iterator[str]:
             assert not errors, errors
 
         reset_data()
-        before = state_of(ask, case, {}, [])
+        before = state_of(ask, case)
         for template in _templates_of(case):
             random = Random(template)
-            choices_count = min(8, len(re.findall(r"[\[|]|rank|bound|lex|place", template)))
-            wanted = {True: 3 + choices_count, False: 1 + choices_count // 2}
+            successes_left = 3 + _variants_count(template)
+            others_left = 1 + _variants_count(template) // 2
             protocols = cycle((2, 3))
-            drawn = {" ".join(map(quoted, case.draw(random, template))): None for _ in range(_DRAWS_MAX)}
-            for request in drawn:
-                if len(request) > _REQUEST_BYTES_MAX or not any(wanted.values()):
+            drawn = [" ".join(map(quoted, case.draw(random, template))) for _ in range(_DRAWS_MAX)]
+            for request in dict.fromkeys(drawn):
+                if not successes_left and not others_left:
+                    break
+                if len(request) > _REQUEST_BYTES_MAX:
                     continue
                 args = split_inline(request.encode()) or []
                 try:
@@ -192,9 +212,13 @@ def _record(case: Case, port: int) -> Iterator[str]:
                 outcome = outcome_of(reply, before, state_of(ask, case, before, args) if is_write else before)
                 if is_write or args[0] == b"PFCOUNT":  # Redis stores the estimate
                     reset_data()
-                if wanted[kind := is_success(args, outcome)]:
-                    wanted[kind] -= 1
-                    yield f"{protocol} {request}{ARROW}{outcome}"
+                if successes_left and is_success(args, outcome):
+                    successes_left -= 1
+                elif others_left and not is_success(args, outcome):
+                    others_left -= 1
+                else:
+                    continue
+                yield f"{protocol} {request}{ARROW}{outcome}"
 
 
 def main() -> None:

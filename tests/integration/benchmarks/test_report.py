@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 from benchmarks import report
 from benchmarks.results import Gap, Outcome, Results, Run
 from benchmarks.workload import SECTIONS
-from tests.compat.apps.failover.tables import published_anomalies, totals
+from tests.compat.apps.failover.tables import FULL_PAGE, totals
 from tests.packaging.pages import LINE_LENGTH_MAX
 
 
@@ -116,13 +116,12 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
     ]
 
 
-def test_readme_matches_the_performance_page(tmp_path: Path) -> None:
+def test_readme_matches_the_performance_page_and_the_fault_table(tmp_path: Path) -> None:
     readme = report.PAGES[0].read_text()
     copy = tmp_path / "README.md"
     copy.write_text(report.REGION.sub(r"\1\3", readme))
-    places = report.REGION.finditer(report.PERFORMANCE_PAGE.read_text())
-    parts = {place[2]: place[0] for place in places}
-    report.publish(parts | {"fault-totals": totals(published_anomalies())}, [copy])
+    parts = report.published_parts([report.PERFORMANCE_PAGE, FULL_PAGE])
+    report.publish(parts | {"fault-totals": totals(parts["fault-anomalies"])}, [copy])
     assert copy.read_text() == readme
 
 

@@ -23,7 +23,7 @@ from raftkv.raft.types import (
     Ready,
 )
 from tests.mutants.mutant import Mutant, combined, edited, replaced, returning, wrapped
-from tests.mutants.raft_simulator import ROUGH_RUNS, scenario, violation
+from tests.mutants.raft_simulator import ROUGH_RUNS, SEARCHES, scenario, violation
 from tests.simulation.raft.disk import SyncWriter
 
 
@@ -136,6 +136,12 @@ MUTANTS = (
         failure=violation("LeaderCompleteness"),
     ),
     # Raft §5.3: an entry is committed once a majority has it.
+    Mutant(
+        "leader_commits_beyond_the_quorum",
+        edited(replication.maybe_commit, "log.commit_to(index)", "log.commit_to(log.persisted_index)"),
+        killed_by=f"{SEARCHES}[commands]",
+        failure=violation("LeaderCompleteness"),
+    ),
     Mutant(
         "minority_commits",
         replaced(replication, "joint_value", lambda values, _: max(values.values())),

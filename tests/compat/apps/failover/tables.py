@@ -59,7 +59,10 @@ def fault_table(results: dict[Experiment, Outcomes], cells_of: Callable[[Outcome
 
 
 def totals(anomalies: str) -> str:
-    """Add up a table of `anomaly_cells`, for the setups that connect to both systems in the same way."""
+    """Return the README's table: the sums over all faults, for the two setups with Sentinel.
+
+    `anomalies` is the Markdown table of `anomaly_cells`, so that a test can check the published pages.
+    """
     columns, *body = report.rows_of(anomalies)
     counts: dict[str, Counter[Anomaly]] = defaultdict(Counter)
     for row in body:
@@ -67,13 +70,7 @@ def totals(anomalies: str) -> str:
         for anomaly in _TOTALED:
             counts[cells["Setup"]][anomaly] += sum(map(int, re.findall(r"\d+", cells[anomaly])))
     rows = [["Total of all faults", *_TOTALED]]
-    for title in (SETUPS["sentinel"].title, SETUPS["redis"].title):
-        if title in counts:
-            rows.append([title.partition(",")[0], *(f"{counts[title][anomaly]:,}" for anomaly in _TOTALED)])
+    for system, setup in {"raftkv": SETUPS["sentinel"], "Redis": SETUPS["redis"]}.items():
+        if setup.title in counts:
+            rows.append([system, *(f"{counts[setup.title][anomaly]:,}" for anomaly in _TOTALED)])
     return report.table(rows)
-
-
-def published_anomalies() -> str:
-    """Return the table of anomalies in the documentation."""
-    places = report.REGION.finditer(FULL_PAGE.read_text(encoding="utf-8"))
-    return next(place[0] for place in places if place[2] == "fault-anomalies")

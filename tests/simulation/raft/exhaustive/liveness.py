@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from raftkv.engine.membership.address_book import refusal_of
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import LEADER, MEMBERSHIP, NOBODY
-from tests.simulation.raft.exhaustive.node import Log, Node, Stored
+from tests.simulation.raft.exhaustive.node import Log, Node, PersistentState
 from tests.support.clock import MILLISECOND, SECOND
 
 #: Forty election timeouts.
@@ -37,7 +37,7 @@ class Liveness:
         self._initial = initial
         self.membership_of = cache(self._membership_of)
         self.stuck_quorum = cache(self._stuck_quorum)
-        self._elects_voter = cache(self._run_election)
+        self.elects_voter = cache(self._elects_voter)
 
     def _membership_of(self, log: Log) -> Membership:
         """Return the latest membership in `log`."""
@@ -47,7 +47,7 @@ class Liveness:
     def _stuck_quorum(self, logs: Sequence[Log], committed: Log) -> list[int]:
         """Return the ids of a quorum that elects no voter, or [] if all do. Node n has `logs[n - 1]`."""
         for quorum in self._minimal_quorums(logs, committed):
-            if not self._elects_voter(quorum):
+            if not self.elects_voter(quorum):
                 return [survivor.node_id for survivor in quorum]
         return []
 
@@ -56,9 +56,11 @@ class Liveness:
         current = self.membership_of(committed)
         survivors = []
         for node_id, log in enumerate(logs[: current.newest_id], 1):
+            # The equal entries form a prefix (Raft §5.3, log matching).
             commit_index = sum(own == other for own, other in zip(log, committed, strict=False))
             known = self.membership_of(log[:commit_index])
-            if node_id in known.member_ids or node_id > known.newest_id:  # otherwise it has stopped
+            knows_of_removal = node_id <= known.newest_id and node_id not in known.member_ids
+            if not knows_of_removal:  # otherwise it has shut down
                 survivors.append(Survivor(node_id, log, commit_index))
 
         all_ids = set(range(1, len(logs) + 1))
@@ -66,6 +68,7 @@ class Liveness:
         for count in range(1, len(survivors) + 1):
             for nodes in combinations(survivors, count):
                 ids = {node.node_id for node in nodes}
+                # Only a node with all committed entries can win, and so put its own membership into effect.
                 pending = [
                     self.membership_of(node.log) for node in nodes if node.commit_index == len(committed)
                 ]
@@ -74,11 +77,11 @@ class Liveness:
                     found.append(ids)
                     yield nodes
 
-    def _run_election(self, quorum: Sequence[Survivor]) -> bool:
+    def _elects_voter(self, quorum: Sequence[Survivor]) -> bool:
         """Return True if these nodes elect a voter that commits its log and ends any joint membership."""
         nodes = {
             node_id: Node(
-                node_id, self._initial, Stored(log[-1].term if log else 0, NOBODY, log), commit_index
+                node_id, self._initial, PersistentState(log[-1].term if log else 0, NOBODY, log), commit_index
             )
             for node_id, log, commit_index in quorum
         }

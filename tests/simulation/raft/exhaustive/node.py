@@ -31,7 +31,7 @@ _NOW_NS: Final = 10**12
 _STRANGER_ID: Final = 99
 
 
-class Record(NamedTuple):
+class HashableEntry(NamedTuple):
     """A log entry without its index. Unlike `Entry`, it is hashable."""
 
     term: int
@@ -40,10 +40,10 @@ class Record(NamedTuple):
 
 
 #: The entries from index 1 on.
-Log = tuple[Record, ...]
+Log = tuple[HashableEntry, ...]
 
 
-class Stored(NamedTuple):
+class PersistentState(NamedTuple):
     """A node's persistent state (Raft Figure 2)."""
 
     term: int = 0
@@ -51,7 +51,7 @@ class Stored(NamedTuple):
     log: Log = ()
 
 
-class Request(NamedTuple):
+class VoteRequest(NamedTuple):
     """A candidate's request for votes."""
 
     term: int
@@ -59,30 +59,38 @@ class Request(NamedTuple):
     last_log_term: int
 
 
-class Messages(NamedTuple):
+class Vote(NamedTuple):
+    term: int = 0
+    candidate_id: int = NOBODY
+
+
+class Ack(NamedTuple):
+    term: int = 0
+    match_index: int = 0
+
+
+class LatestMessages(NamedTuple):
     """The latest vote request, vote and acknowledgment of a node. They may arrive at any later step."""
 
-    request: Request | None = None
+    request: VoteRequest | None = None
     requested_ids: frozenset[int] = frozenset()
-    #: (term, candidate)
-    vote: tuple[int, int] = (0, NOBODY)
-    #: (term, match index)
-    ack: tuple[int, int] = (0, 0)
+    vote: Vote = Vote()
+    ack: Ack = Ack()
 
-    def plus(self, messages: Iterable[Message]) -> Messages:
+    def plus(self, messages: Iterable[Message]) -> LatestMessages:
         """Return the latest messages after `messages` were sent too."""
         request, requested_ids, vote, ack = self
         for msg in messages:
             if type(msg) is RequestVote and not msg.is_pre_vote:
                 if request is None or request.term != msg.term:
                     requested_ids = frozenset()
-                request = Request(msg.term, msg.last_log_index, msg.last_log_term)
+                request = VoteRequest(msg.term, msg.last_log_index, msg.last_log_term)
                 requested_ids |= {msg.to}
             elif type(msg) is RequestVoteReply and msg.is_granted and not msg.is_pre_vote:
-                vote = msg.term, msg.to
+                vote = Vote(msg.term, msg.to)
             elif type(msg) is AppendEntriesReply and msg.is_success:
-                ack = max(ack, (msg.term, msg.match_index))
-        return Messages(request, requested_ids, vote, ack)
+                ack = max(ack, Ack(msg.term, msg.match_index))
+        return LatestMessages(request, requested_ids, vote, ack)
 
 
 class View(NamedTuple):
@@ -94,16 +102,18 @@ class View(NamedTuple):
 
     node_id: int
     role: Role
-    written: Stored
-    synced: Stored
+    written: PersistentState
+    synced: PersistentState
+    #: True once a candidate counts its own vote.
     has_own_vote: bool
+    #: At least 1, because the first entry is committed before the search begins.
     commit_index: int
-    sent: Messages
+    sent: LatestMessages
     #: Sent after the next fsync.
-    held: Messages
+    held: LatestMessages
 
 
-class Dice:
+class FastRandom:
     """Chooses election timeouts in place of `random.Random`, whose state is slow to copy."""
 
     def __init__(self, seed: int) -> None:
@@ -122,24 +132,26 @@ class Node:
 
     first_index: Final = 1
 
-    def __init__(self, node_id: int, initial: Membership, stored: Stored, commit_index: int = 0) -> None:
+    def __init__(
+        self, node_id: int, initial: Membership, stored: PersistentState, commit_index: int = 0
+    ) -> None:
         """Start a node from `stored`. `initial` is the group's first membership, which may lack the node."""
         self.node_id = node_id
         self._initial = initial
         self._synced = stored
-        self._sent = Messages()
+        self._sent = LatestMessages()
         self.restart(commit_index)
 
     def view(self) -> View:
         """Return the node's state. Messages that can no longer matter are left out, to merge more states."""
         is_candidate = self.core.role is CANDIDATE
         request, requested_ids, vote, ack = self._sent
-        sent = Messages()
+        sent = LatestMessages()
         if is_candidate and request is not None and request.term == self._written.term:
-            sent = Messages(request, requested_ids)
-        if vote[0] >= self._synced.term:
+            sent = LatestMessages(request, requested_ids)
+        if vote.term >= self._synced.term:
             sent = sent._replace(vote=vote)
-        if ack[0] >= self._synced.term:
+        if ack.term >= self._synced.term:
             sent = sent._replace(ack=ack)
         held = [msg for _, ready in self._driver._unsynced for msg in ready.messages_after_persist]
         return View(
@@ -150,7 +162,7 @@ class Node:
             has_own_vote=is_candidate and self.node_id in self.core._state.votes,
             commit_index=max(1, self.core.commit_index),
             sent=sent,
-            held=Messages().plus(held),
+            held=LatestMessages().plus(held),
         )
 
     # --- the inputs of the search ---------------------------------------------------------------
@@ -165,7 +177,7 @@ class Node:
             HardState(self._synced.term, self._synced.voted_for),
             self,
             applied=EntryId(0, 0),
-            random=Dice(self.node_id),
+            random=FastRandom(self.node_id),
             now_ns=0,
             membership=self._initial if self.node_id in self._initial.member_ids else None,
             committed=EntryId(self.term_at(commit_index), commit_index),
@@ -181,15 +193,18 @@ class Node:
         self._process_readys()
 
     def campaign(self) -> None:
-        """Start an election, if the node's membership allows that under any circumstances."""
+        """Start an election, if the node's membership allows that under any circumstances.
+
+        For that, a non-member sends it two messages. The first is a pre-vote with an empty log, because a
+        learner campaigns only after it has denied one. The second skips the timer and its own pre-vote.
+        """
         term = self.core.current_term
-        # A learner campaigns only after it has denied a candidate with a stale log.
         self.step(
             RequestVote(term + 1, _STRANGER_ID, self.node_id, 0, 0, is_pre_vote=True, is_transfer=False)
         )
         self.step(TimeoutNow(term, _STRANGER_ID, self.node_id))
 
-    def receive_vote_request(self, sender: int, request: Request) -> None:
+    def receive_vote_request(self, sender: int, request: VoteRequest) -> None:
         """Decide on a vote, regardless of any recent contact with a leader."""
         term, *last_entry = request
         self.step(RequestVote(term, sender, self.node_id, *last_entry, is_pre_vote=False, is_transfer=True))
@@ -202,13 +217,27 @@ class Node:
 
     def receive_entries(self, sender: int, term: int, log: Log) -> None:
         """Store a prefix of the leader's log."""
-        self.step(AppendEntries(term, sender, self.node_id, 0, 0, 0, 0, _entries_of(log)))
+        self.step(
+            AppendEntries(
+                term,
+                sender,
+                self.node_id,
+                prev_log_index=0,
+                prev_log_term=0,
+                leader_commit=0,
+                round=0,
+                entries=_entries_of(log),
+            )
+        )
         self.core._state.leader_id = NOBODY  # as after an election timeout
 
     def receive_acks(self, senders: Sequence[int], index: int) -> None:
         """As the leader, learn that these followers have synced the log up to `index`."""
+        term = self.core.current_term
         for sender in senders:
-            self.step(AppendEntriesReply(self.core.current_term, sender, self.node_id, 0, True, index))
+            self.step(
+                AppendEntriesReply(term, sender, self.node_id, round=0, is_success=True, match_index=index)
+            )
 
     def propose(self, change: MembershipChange | None) -> None:
         """As the leader, append a membership change, unless the core refuses it, or else a command."""
@@ -259,9 +288,9 @@ class Node:
             term = hard_state.current_term
             voted_for = hard_state.voted_for
         if entries:
-            added = tuple(Record(entry.term, entry.kind, entry.payload) for entry in entries)
+            added = tuple(HashableEntry(entry.term, entry.kind, entry.payload) for entry in entries)
             log = log[: entries[0].index - 1] + added
-        self._written = Stored(term, voted_for, log)
+        self._written = PersistentState(term, voted_for, log)
 
     def _request_sync(self, ticket: int) -> None:
         self._ticket = ticket

@@ -1,4 +1,7 @@
-"""Visits every state of a Raft group within some bounds, breadth first, and checks Raft Figure 3 in each."""
+"""Visits every state of a Raft group within some bounds, breadth first.
+
+In each state, it checks election safety, leader completeness and state machine safety (Raft Figure 3).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from raftkv.raft.membership import (
 )
 from raftkv.raft.types import CANDIDATE, FOLLOWER, LEADER, NOBODY, HistoryDiverged, ProtocolError
 from tests.simulation.raft.exhaustive.liveness import Liveness
-from tests.simulation.raft.exhaustive.node import Log, Node, Stored, View
+from tests.simulation.raft.exhaustive.node import Log, Node, PersistentState, View
 
 _STATES_PER_REPORT: Final = 200_000
 
@@ -63,8 +66,12 @@ class History(NamedTuple):
     commit_terms: tuple[int, ...]
 
 
-#: The state of a group: the position of each node's view in `Search._views`, and the history.
-State = tuple[tuple[int, ...], History]
+class State(NamedTuple):
+    """The state of a group."""
+
+    #: For each node, the index of its view in `Search._views`.
+    view_ids: tuple[int, ...]
+    history: History
 
 
 class Search:
@@ -79,31 +86,33 @@ class Search:
         self._initial = Membership(ids[: bounds.voters], (), learners, staged, newest_id=members_count)
         self._nodes_count = members_count + bounds.spares
         self._liveness = Liveness(self._initial)
-        #: All views that were reached, a pickled node for each, and their positions in these lists.
+        #: All views that were reached, a pickled node for each, and their indexes in these lists.
         self._views: list[View] = []
         self._pickles: list[bytes] = []
-        self._positions: dict[View, int] = {}
-        self._position_after = cache(self._run_input)
+        self._view_ids: dict[View, int] = {}
+        self._view_id_after = cache(self._run_input)
         #: The state from which each state was first reached.
         self._parents: dict[State, State | None] = {}
 
     def run(self, report: Callable[[str], object] = print) -> int:
         """Return the number of states. Raises Violation, with a shortest sequence of steps that causes it."""
-        positions = tuple(map(self._position_of, self._first_nodes()))
-        first = positions, History(frozenset({1}), self._views[positions[0]].written.log, (1,))
+        view_ids = tuple(map(self._view_id_of, self._first_nodes()))
+        first = State(view_ids, History(frozenset({1}), self._views[view_ids[0]].written.log, (1,)))
         self._parents[first] = None
         pending = deque([first])
         histories: dict[History, History] = {}  # states share equal histories, to save memory
         while pending:
             state = pending.popleft()
-            views = [self._views[position] for position in state[0]]
-            for node_id, given in self._steps(views, state[1].committed):
+            views = [self._views[view_id] for view_id in state.view_ids]
+            for node_id, given in self._steps(views, state.history.committed):
                 try:
                     successor = self._successor(state, views, node_id, given)
                 except Violation as violation:
                     raise Violation(f"{violation}\n{self._trace(state, node_id, given)}") from violation
                 if successor is not None and successor not in self._parents:
-                    successor = successor[0], histories.setdefault(successor[1], successor[1])
+                    successor = State(
+                        successor.view_ids, histories.setdefault(successor.history, successor.history)
+                    )
                     self._parents[successor] = state
                     pending.append(successor)
                     if len(self._parents) % _STATES_PER_REPORT == 0:
@@ -111,7 +120,9 @@ class Search:
         return len(self._parents)
 
     def _first_nodes(self) -> list[Node]:
-        nodes = [Node(node_id, self._initial, Stored()) for node_id in range(1, self._nodes_count + 1)]
+        nodes = [
+            Node(node_id, self._initial, PersistentState()) for node_id in range(1, self._nodes_count + 1)
+        ]
         leader = nodes[0]
         follower_ids = sorted(self._initial.member_ids - {1})
         leader.campaign()
@@ -151,9 +162,13 @@ class Search:
         for node_id in candidate.sent.requested_ids:
             yield node_id, (Node.receive_vote_request, own_id, candidate.sent.request)
         granting = tuple(view.node_id for view in views if view.sent.vote == (term, own_id))
-        # Any node in this term may have denied an earlier request.
-        denying = tuple(view.node_id for view in views if view.written.term == term and view is not candidate)
-        yield own_id, (Node.receive_votes, granting or denying[:1], bool(granting))
+        if granting:
+            yield own_id, (Node.receive_votes, granting, True)
+        else:
+            # Any node in this term may have denied an earlier request. More denials could only end the
+            # candidacy, which a restart does too.
+            others = [view.node_id for view in views if view.written.term == term and view is not candidate]
+            yield own_id, (Node.receive_votes, tuple(others[:1]), False)
 
     def _leader_steps(
         self, leader: View, views: Sequence[View], committed: Log
@@ -167,8 +182,9 @@ class Search:
             if view is not leader and view.written.term <= term:
                 for index in range(1, len(log) + 1):
                     yield view.node_id, (Node.receive_entries, own_id, term, log[:index])
+        acked = {view.node_id: view.sent.ack.match_index for view in views if view.sent.ack.term == term}
         for index in range(leader.commit_index + 1, len(log) + 1):
-            senders = tuple(view.node_id for view in views if (term, index) <= view.sent.ack < (term + 1, 0))
+            senders = tuple(node_id for node_id, match_index in acked.items() if match_index >= index)
             yield own_id, (Node.receive_acks, senders, index)
         if self._can_append(leader):
             for change in self._proposals(membership):
@@ -190,10 +206,10 @@ class Search:
 
     def _successor(self, state: State, views: list[View], node_id: int, given: Input) -> State | None:
         """Return the state after a step, or None if it is unchanged or out of bounds. Raises Violation."""
-        positions, history = state
-        position = self._position_after(positions[node_id - 1], given)
+        view_ids, history = state
+        view_id = self._view_id_after(view_ids[node_id - 1], given)
         old = views[node_id - 1]
-        new = self._views[position]
+        new = self._views[view_id]
         if new is old or len(new.written.log) > self._bounds.entries + 1:
             return None
         views = [*views[: node_id - 1], new, *views[node_id:]]
@@ -202,11 +218,11 @@ class Search:
             logs = tuple(view.written.log for view in views)
             if node_ids := self._liveness.stuck_quorum(logs, later.committed):
                 raise Violation(f"liveness: nodes {node_ids} are a quorum, but elect no voter")
-        return (*positions[: node_id - 1], position, *positions[node_id:]), later
+        return State((*view_ids[: node_id - 1], view_id, *view_ids[node_id:]), later)
 
-    def _run_input(self, position: int, given: Input) -> int:
-        """Give an input to a copy of the node at `position`, and return the position of its new view."""
-        node = pickle.loads(self._pickles[position])
+    def _run_input(self, view_id: int, given: Input) -> int:
+        """Give an input to a copy of the node with this view, and return the id of its new view."""
+        node = pickle.loads(self._pickles[view_id])
         method, *arguments = given
         try:
             method(node, *arguments)
@@ -217,30 +233,30 @@ class Search:
                 node.fsync()
         except (AssertionError, ProtocolError, HistoryDiverged) as error:
             raise Violation(f"the core raised {error!r}") from error
-        if method is Node.receive_acks and node.core.commit_index != arguments[-1]:
-            return position  # a view has no match indexes, so only acknowledgments that commit are kept
-        return self._position_of(node)
+        if method is Node.receive_acks and node.core.commit_index < arguments[-1]:
+            return view_id  # a view has no match indexes, so only acknowledgments that commit are kept
+        return self._view_id_of(node)
 
-    def _position_of(self, node: Node) -> int:
+    def _view_id_of(self, node: Node) -> int:
         view = node.view()
-        if view not in self._positions:
+        if view not in self._view_ids:
             node.take_messages()  # the view has those that matter
-            self._positions[view] = len(self._views)
+            self._view_ids[view] = len(self._views)
             self._views.append(view)
             self._pickles.append(pickle.dumps(node))
-        return self._positions[view]
+        return self._view_ids[view]
 
     def _trace(self, state: State, node_id: int, given: Input) -> str:
         """Return one line for each step up to `state`, and for the step that fails there."""
         lines = [f"node {node_id}: {_describe(given)}"]
         while (parent := self._parents[state]) is not None:
-            views = [self._views[position] for position in parent[0]]
+            views = [self._views[view_id] for view_id in parent.view_ids]
             node_id, given = next(
                 step
-                for step in self._steps(views, parent[1].committed)
+                for step in self._steps(views, parent.history.committed)
                 if self._successor(parent, views, *step) == state
             )
-            view = self._views[state[0][node_id - 1]]
+            view = self._views[state.view_ids[node_id - 1]]
             lines.append(
                 f"node {node_id}: {_describe(given)} -> {view.role.name} of term {view.written.term}"
             )

@@ -13,7 +13,7 @@ from raftkv.raft.log import RaftLog
 from raftkv.raft.membership import Membership, initial_membership
 from raftkv.raft.progress import Progress
 from raftkv.raft.state import LeaderState, RaftState
-from tests.simulation.raft.exhaustive.node import Node, Stored
+from tests.simulation.raft.exhaustive.node import Node, PersistentState
 from tests.simulation.raft.exhaustive.search import Bounds, Search
 
 _QUICK = {
@@ -28,6 +28,8 @@ _SLOW = {
 }
 _RELEASE = {
     "concurrent elections": Bounds(),
+    "commands in three terms": Bounds(learners=0, terms=3, commands=True),
+    "late fsyncs": Bounds(voters=2, learners=0, spares=1, entries=4, lazy_followers=True),
     "growth": Bounds(voters=1, learners=0, spares=2, entries=4, serial=True),
 }
 
@@ -42,7 +44,7 @@ def test_every_property_holds_in_every_state(bounds: Bounds) -> None:
     assert Search(bounds).run() > 500, "the search ended early"
 
 
-#: The fields of the core and the driver, by the reason why `View` accounts for them.
+#: The fields of the core and the driver, grouped by how the search treats them.
 _KNOWN_FIELDS = {
     "in the view": """
         RaftState.node_id RaftState.role RaftState.current_term RaftState.voted_for RaftState.log
@@ -99,7 +101,7 @@ _KNOWN_FIELDS = {
 
 def test_the_search_knows_every_field_of_the_core_and_the_driver() -> None:
     """If a new field can change the outcome of a step, add it to `View`. List it above in any case."""
-    node = Node(1, initial_membership((1,)), Stored())
+    node = Node(1, initial_membership((1,)), PersistentState())
     names = {
         f"{owner.__name__}.{field.name}"
         for owner in (RaftState, LeaderState, Progress, Membership)

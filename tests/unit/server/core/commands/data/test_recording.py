@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -15,7 +16,7 @@ from raftkv.server.core.command_table import READ, WRITE, keys_of
 from raftkv.server.core.commands.specs import docs_of
 from raftkv.server.core.keyspace.layout import PAGE_TABLES
 from raftkv.server.core.resp.parser import split_inline
-from tests.compat.differential.recorded_cases import CASES
+from tests.compat.differential.recorded_cases import CASES, LARGE_KEYS
 from tests.compat.differential.recording import (
     ARROW,
     RECORDING,
@@ -46,16 +47,23 @@ NOT_RECORDED = {
 }
 
 
+class Line(NamedTuple):
+    protocol: int
+    args: list[bytes]
+    request: str
+    outcome: str
+
+
 @cache
-def recorded() -> dict[str, list[tuple[int, list[bytes], str, str]]]:
-    """Return the lines by case. Each has the RESP version, the arguments, their text, and the outcome."""
+def recorded() -> dict[str, list[Line]]:
+    """Return the lines of the recording, by case."""
     cases = {}
     for line in RECORDING.read_text().splitlines():
         if line.startswith("#"):
             lines = cases[line[2:]] = []
         else:
             request, _, outcome = line[2:].partition(ARROW)
-            lines.append((int(line[0]), split_inline(request.encode()), request, outcome))
+            lines.append(Line(int(line[0]), split_inline(request.encode()), request, outcome))
     return cases
 
 
@@ -65,19 +73,27 @@ def test_every_data_command_has_a_recorded_success() -> None:
     missing = {spec.name.decode() for spec in specs if spec.route in (READ, WRITE)}
     for _, args, _, outcome in (line for lines in recorded().values() for line in lines):
         spec = TABLE.resolve(args)
-        is_too_small = docs_of(spec.name).group in COLLECTION_GROUPS and {b"a", b"b", b"g"}.isdisjoint(
+        is_too_small = docs_of(spec.name).group in COLLECTION_GROUPS and LARGE_KEYS.isdisjoint(
             keys_of(spec, args)
         )
         if is_success(args, outcome) and not is_too_small:
             missing.discard(spec.name.decode())
-    assert {name for name in missing if not re.fullmatch("|".join(NOT_RECORDED), name)} == set(), ADVICE
-    assert [each for each in NOT_RECORDED if not any(re.fullmatch(each, name) for name in missing)] == []
+    unrecorded = {name for name in missing if not re.fullmatch("|".join(NOT_RECORDED), name)}
+    assert unrecorded == set(), ADVICE
+    stale_exemptions = [
+        each for each in NOT_RECORDED if not any(re.fullmatch(each, name) for name in missing)
+    ]
+    assert stale_exemptions == []
 
 
 def test_commands_that_are_not_recorded_have_a_quick_test() -> None:
     sources = "".join(path.read_text() for path in Path(__file__).parents[3].rglob("test_*.py"))
-    tests = {name: marks for marks, name in re.findall(r"^((?:@.*\n)*)def (test_\w+)", sources, re.MULTILINE)}
-    assert [name for _, name in NOT_RECORDED.values() if "slow" in tests.get(name, "slow")] == []
+    decorators = {
+        name: marks for marks, name in re.findall(r"^((?:@.*\n)*)def (test_\w+)", sources, re.MULTILINE)
+    }
+    for _, name in NOT_RECORDED.values():
+        assert name in decorators
+        assert "slow" not in decorators[name], name
 
 
 @pytest.mark.parametrize(
@@ -97,7 +113,7 @@ def test_replies_and_effects_are_those_of_redis(
         use_tiny_pages(monkeypatch)
     original = Replica(commands=TABLE)
     original.apply(*requests_in(case.data), time_ms=NOW_MS)
-    before = state_of(partial(answer, original), case, {}, [])
+    before = state_of(partial(answer, original), case)
     if case.has_both_layouts:
         assert any(row_key[0] in PAGE_TABLES for row_key, _ in original.all_rows()) == is_paged
 
