@@ -3,7 +3,7 @@
 Run it with `make record-replies`. Each request starts from the data set of its case in `recorded_cases`, so
 the lines of the recording are independent of each other:
 
-    # lists                                             the case
+    # lists ~3c9a0b71                                   the case, and a checksum of its definition
     2 LREM a 1 9  ->  :1  ->  a ~5f0e1c22               RESP version, request, reply, changed keys
     3 LLEN a  ->  :24
     2 MOVE c 1  ->  :1  ->  c deleted, c@1 ~09b1d6e4    `c@1` is the key in database 1
@@ -143,6 +143,13 @@ def outcome_of(reply: str, before: dict[str, str], after: dict[str, str]) -> str
     return reply + ARROW + ", ".join(changes) if changes else reply
 
 
+def title_of(name: str) -> str:
+    """Return the line that starts a case. It changes when the case has to be recorded again."""
+    case = CASES[name]
+    definition = f"{case.program} {case.data} {case.templates} {case.extra_reads}"
+    return f"# {name} {_checksum(' '.join(definition.split()))}"
+
+
 def _checksum(text: str) -> str:
     return f"~{crc32(text.encode()):08x}"
 
@@ -161,7 +168,8 @@ def is_success(args: list[bytes], outcome: str) -> bool:
 def _ask_redis(redis: Wire, args: list[bytes], db: int) -> bytes:
     """Run a request in a transaction, where it cannot block."""
     redis.send(("SELECT", db), ("MULTI",), tuple(args))
-    assert [redis.receive() for _ in range(3)] == [b"OK", b"OK", b"QUEUED"], args
+    replies = [redis.receive() for _ in range(3)]
+    assert replies == [b"OK", b"OK", b"QUEUED"], f"the reference server rejects {args}: {replies[-1]}"
     return redis.raw_reply("EXEC").removeprefix(b"*1\r\n")
 
 
@@ -230,7 +238,7 @@ def main() -> None:
             if case.program not in ports:
                 directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
                 ports[case.program] = stack.enter_context(running_redis(directory, program=case.program))
-            lines += [f"# {name}", *_record(case, ports[case.program])]
+            lines += [title_of(name), *_record(case, ports[case.program])]
     RECORDING.write_text("\n".join(lines) + "\n")
 
 

@@ -1,4 +1,4 @@
-"""Searches all states of the Raft core within the bounds of `search.Bounds`. Exits with 1 on a violation.
+"""Searches all states of the Raft core within some bounds. Exits with 1 on a violation.
 
 python -m tests.simulation.raft.exhaustive --serial --terms 3
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import inspect
 import sys
 import time
 from dataclasses import fields
@@ -15,15 +16,22 @@ from tests.simulation.raft.exhaustive.search import Bounds, Search, Violation
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.raft.exhaustive", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.simulation.raft.exhaustive",
+        description=__doc__,
+        epilog=inspect.getsource(Bounds).partition("    def ")[0],
+    )
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     for bound in fields(Bounds):
         flag = "--" + bound.name.replace("_", "-")
         if bound.default is False:
             parser.add_argument(flag, action="store_true")
         else:
-            parser.add_argument(flag, type=int, default=bound.default, help="default: %(default)s")
-    bounds = Bounds(**vars(parser.parse_args()))
+            parser.add_argument(flag, type=int, default=bound.default)
+    try:
+        bounds = Bounds(**vars(parser.parse_args()))
+    except ValueError as error:
+        parser.error(str(error))
     gc.set_threshold(100_000)
     try:
         states_count = Search(bounds).run()

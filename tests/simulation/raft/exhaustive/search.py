@@ -35,7 +35,7 @@ class Bounds:
     learners: int = 1
     #: Nodes that the leader may add.
     spares: int = 0
-    #: The voter that the first learner replaces when it is promoted.
+    #: The id of the voter that the first learner replaces when it is promoted.
     replaces: int = NOBODY
     #: The highest term.
     terms: int = 2
@@ -47,6 +47,12 @@ class Bounds:
     serial: bool = False
     #: The fsync of a vote or of received entries is a separate step, so a power loss can come before it.
     lazy_followers: bool = False
+
+    def __post_init__(self) -> None:
+        if min(self.voters, self.terms, self.entries) < 1 or min(self.learners, self.spares) < 0:
+            raise ValueError("voters, terms and entries must be positive, and other counts not negative")
+        if self.replaces and not (self.learners and 1 <= self.replaces <= self.voters):
+            raise ValueError("a replacement needs a learner, and the id of a voter")
 
 
 class Violation(AssertionError):
@@ -217,7 +223,9 @@ class Search:
         if new.written.log != old.written.log or later.committed is not history.committed:
             logs = tuple(view.written.log for view in views)
             if node_ids := self._liveness.stuck_quorum(logs, later.committed):
-                raise Violation(f"liveness: nodes {node_ids} are a quorum, but elect no voter")
+                raise Violation(
+                    f"liveness: nodes {node_ids} are a quorum, but elect no voter after a restart"
+                )
         return State((*view_ids[: node_id - 1], view_id, *view_ids[node_id:]), later)
 
     def _run_input(self, view_id: int, given: Input) -> int:
@@ -291,4 +299,10 @@ def _describe(given: Input) -> str:
     if method is Node.receive_entries:
         sender, term, log = arguments
         return f"receive entries up to index {len(log)} from node {sender} in term {term}"
+    if method is Node.receive_acks:
+        senders, index = arguments
+        return f"receive acknowledgments of index {index} from nodes {list(senders)}"
+    if method is Node.receive_votes:
+        senders, is_granted = arguments
+        return f"receive {'votes' if is_granted else 'denials'} from nodes {list(senders)}"
     return " ".join([method.__name__.replace("_", " "), *map(str, arguments)])

@@ -100,7 +100,6 @@ _KNOWN_FIELDS = {
 
 
 def test_the_search_knows_every_field_of_the_core_and_the_driver() -> None:
-    """If a new field can change the outcome of a step, add it to `View`. List it above in any case."""
     node = Node(1, initial_membership((1,)), PersistentState())
     names = {
         f"{owner.__name__}.{field.name}"
@@ -109,4 +108,6 @@ def test_the_search_knows_every_field_of_the_core_and_the_driver() -> None:
     }
     names |= {f"RaftLog.{name}" for name in RaftLog.__slots__}
     names |= {f"{type(owner).__name__}.{name}" for owner in (node.core, node._driver) for name in vars(owner)}
-    assert names == {name for group in _KNOWN_FIELDS.values() for name in group.split()}
+    assert names == {name for group in _KNOWN_FIELDS.values() for name in group.split()}, (
+        "List a new field in _KNOWN_FIELDS. If it can change the outcome of a step, also add it to `View`."
+    )

@@ -25,13 +25,13 @@ from tests.compat.differential.recording import (
     reply_text,
     requests_in,
     state_of,
+    title_of,
 )
 from tests.compat.real_redis import NOW_MS, TABLE, answer
 from tests.support.executor import Replica, check_rows
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 
-ADVICE = "After a change of tests/compat/differential/recorded_cases.py, run `make record-replies`."
 COLLECTION_GROUPS = ("hash", "list", "set", "sorted-set", "stream", "geo")
 
 #: The commands that cannot be recorded: the reason, and the quick test in tests/unit/server that checks them.
@@ -56,11 +56,11 @@ class Line(NamedTuple):
 
 @cache
 def recorded() -> dict[str, list[Line]]:
-    """Return the lines of the recording, by case."""
+    """Return the lines of the recording, by the title of their case."""
     cases = {}
     for line in RECORDING.read_text().splitlines():
         if line.startswith("#"):
-            lines = cases[line[2:]] = []
+            lines = cases[line] = []
         else:
             request, _, outcome = line[2:].partition(ARROW)
             lines.append(Line(int(line[0]), split_inline(request.encode()), request, outcome))
@@ -79,7 +79,10 @@ def test_every_data_command_has_a_recorded_success() -> None:
         if is_success(args, outcome) and not is_too_small:
             missing.discard(spec.name.decode())
     unrecorded = {name for name in missing if not re.fullmatch("|".join(NOT_RECORDED), name)}
-    assert unrecorded == set(), ADVICE
+    assert unrecorded == set(), (
+        "Add a template to tests/compat/differential/recorded_cases.py, and run `make record-replies`."
+        " If no reference server has the command, add it to NOT_RECORDED."
+    )
     stale_exemptions = [
         each for each in NOT_RECORDED if not any(re.fullmatch(each, name) for name in missing)
     ]
@@ -107,7 +110,7 @@ def test_commands_that_are_not_recorded_have_a_quick_test() -> None:
 def test_replies_and_effects_are_those_of_redis(
     name: str, is_paged: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert name in recorded(), ADVICE
+    assert title_of(name) in recorded(), "The case has changed. Run `make record-replies`."
     case = CASES[name]
     if is_paged:
         use_tiny_pages(monkeypatch)
@@ -118,7 +121,7 @@ def test_replies_and_effects_are_those_of_redis(
         assert any(row_key[0] in PAGE_TABLES for row_key, _ in original.all_rows()) == is_paged
 
     differences = []
-    for protocol, args, request, expected in recorded()[name]:
+    for protocol, args, request, expected in recorded()[title_of(name)]:
         replica = original
         if TABLE.resolve(args).route is WRITE:
             rows = MemoryRows()
@@ -138,4 +141,4 @@ def test_replies_and_effects_are_those_of_redis(
         elif after != before:
             check_rows(replica)
     if differences:
-        pytest.fail("\n".join([*differences[:5], f"{len(differences)} requests differ. {ADVICE}"]))
+        pytest.fail("\n".join([*differences[:5], f"{len(differences)} requests differ from Redis."]))
