@@ -13,6 +13,7 @@ from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import AddMember, MoveMembers, PromoteLearner, RemoveMember
 from raftkv.raft.types import LEADER, NEVER_CAMPAIGNS, NOBODY, PRIORITY_MAX, REFUSES_TRANSFER, Busy
 from tests.simulation.raft.process import STOP_POINTS, Call, Change, Compact, Transfer
+from tests.support.clock import MILLISECOND
 
 if TYPE_CHECKING:
     from tests.simulation.raft.cluster import Cluster
@@ -229,6 +230,8 @@ class Faults:
         """Restart a node with a shorter or longer election timeout, which it keeps after `end`."""
         profile = self._cluster.profile
         timeout_ms = profile.election_timeout_ms * self._rng.choice((40, 70, 100, 300)) // 100
+        # Raft makes progress only if the timeout exceeds a round trip plus a heartbeat interval (§5.6).
+        timeout_ms = max(timeout_ms, 3 * profile.delay_ns_max // MILLISECOND)
         node.set_timing(timeout_ms, profile.clock_drift_percent + self._rng.choice((0, 20)))
         self._crash(node)
 
