@@ -133,9 +133,13 @@ def _low_disk_count(cluster: Cluster) -> int:
 def delete_half(bench: Bench) -> str:
     """A client writes until it is rejected, and deletes every second key."""
     cluster, ballast = bench.cluster, bench.ballast
+
+    def is_low_after_filling() -> bool:
+        bench.fill()  # near the threshold, reclaiming the log's last megabytes can end the shortage again
+        return _low_disk_count(cluster) >= 2
+
     with bench.reading() as read_seconds:
-        bench.fill()
-        assert _low_disk_count(cluster) >= 2, "`raftkv status` does not show a majority low on disk space"
+        cluster.wait_for(is_low_after_filling, "`raftkv status` shows a majority low on disk space")
         filled_mb = len(ballast.stored) // _KEYS_PER_MB
         begin = time.monotonic()
         ballast.delete(sorted(ballast.stored)[::2])
