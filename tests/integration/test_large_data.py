@@ -13,7 +13,7 @@ import pytest
 from raftkv.engine.storage.rocks import directory_bytes
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.waiting import wait_until
-from tests.support.wire import Request, Wire, ask, error_prefix
+from tests.support.wire import NoAnswer, Request, Wire, ask, error_prefix
 
 MB = 1 << 20
 
@@ -80,7 +80,14 @@ def test_a_follower_that_misses_500_mb_of_5_gb_catches_up_from_the_log(cluster: 
     leader = cluster.wait_for_leader()
     absent.start()
     store(cluster, leader, range(5000, 5100), value)
-    cluster.wait_for(lambda: absent.ask("DBSIZE") == 5100, "the follower has caught up")
+
+    def has_caught_up() -> bool:
+        try:
+            return bool(absent.ask("DBSIZE") == 5100)
+        except NoAnswer:  # a node that was behind for `leader_wait_ms` closes its connections as it recovers
+            return False
+
+    cluster.wait_for(has_caught_up, "the follower has caught up")
     assert ask(absent.standalone_port, "GET", "{data}00499") == value
     assert "installed snapshot" not in absent.log_text()
     cluster.wait_for(
