@@ -174,6 +174,7 @@ async def test_resync_keeps_the_entries_after_the_snapshot(simulation: Simulatio
     await cluster.crash(leader)
     install(received[0])
     await asyncio.sleep(3)
+    cluster[victim]._engine.disks.log_store.sync()  # otherwise the crash would undo any change to the log
     await cluster.restart(victim)
     await cluster.restart(other)
     await cluster[other].ready()
