@@ -16,7 +16,7 @@ import raftkv.server.json.path_parser  # noqa: F401 - its lazy import would coun
 from raftkv.engine.storage import overlay
 from raftkv.server.core import command_table
 from raftkv.server.core.command_table import READ, WRITE, Sliced, keys_of
-from raftkv.server.core.commands.data import geo, sort, steps, strings
+from raftkv.server.core.commands.data import geo, hyperloglog, sort, steps, strings
 from raftkv.server.core.executor.runner import TOO_LARGE
 from raftkv.server.core.keyspace import keyspace
 from raftkv.server.core.resp import replies
@@ -66,6 +66,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         (btree, "_DECODED_BYTES_MAX"),
         (command_table, "_BYTES_PER_STEP"),
         (geo, "_SORTED_AT_ONCE"),
+        (hyperloglog, "_KEYS_AT_ONCE_MAX"),
         (keyspace, "_WORK_AT_ONCE_MAX"),
         (overlay, "_SCANNED_BYTES_MAX"),
         (replies, "_JOINED_BYTES_PER_STEP"),
