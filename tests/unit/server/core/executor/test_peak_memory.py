@@ -66,7 +66,6 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         (btree, "_DECODED_BYTES_MAX"),
         (command_table, "_BYTES_PER_STEP"),
         (geo, "_SORTED_AT_ONCE"),
-        (hyperloglog, "_KEYS_AT_ONCE_MAX"),
         (keyspace, "_WORK_AT_ONCE_MAX"),
         (overlay, "_SCANNED_BYTES_MAX"),
         (replies, "_JOINED_BYTES_PER_STEP"),
@@ -75,6 +74,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         (strings, "_MGET_BYTES_AT_ONCE_MAX"),
     ):
         monkeypatch.setattr(module, name, getattr(module, name) // 64)
+    if sys.version_info >= (3, 14):  # it caches up to 100 freed integers, and each merge frees one of 17 KB
+        monkeypatch.setattr(hyperloglog, "_KEYS_AT_ONCE_MAX", 1)
 
 
 def limited(data: str, *, is_large: bool, command_bytes_max: int = COMMAND_BYTES_MAX) -> Replica:
