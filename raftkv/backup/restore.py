@@ -20,9 +20,9 @@ from raftkv.backup.selection import Selection, at_of
 from raftkv.engine.offline.findings import Findings
 from raftkv.engine.offline.owner import become_owner, become_owner_of_data
 from raftkv.engine.offline.restore import restoring
-from raftkv.engine.offline.state_check import check_tables, closed_state
+from raftkv.engine.offline.state_check import check_tables
 from raftkv.engine.storage.handle import check_volume
-from raftkv.engine.storage.rocks import rows_between
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.keyspace import layout
@@ -92,7 +92,7 @@ def _notes_on(state_path: Path) -> list[str]:
             )
         for db in range(DATABASE_COUNT):
             first, _ = layout.db_range(layout.EXPIRES, db)
-            expired_count += sum(1 for _ in rows_between(state, first, first + now))
+            expired_count += sum(1 for _ in state.scan(first, first + now))
     if expired_count:
         notes.append(f"{expired_count:,} of the keys have since expired and will be deleted")
     return notes

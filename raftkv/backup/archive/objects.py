@@ -21,7 +21,7 @@ import xxhash
 from raftkv.backup.archive.errors import ArchiveCorrupted, ArchiveError, WrongKey
 from raftkv.backup.archive.stores import INSTALL_ADVICE, Store
 
-FORMAT: Final = 8
+FORMAT: Final = 9
 #: The key tag of data that is not encrypted.
 PLAIN: Final = "plain"
 _MAGIC: Final = b"RKVA"

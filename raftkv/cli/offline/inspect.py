@@ -20,7 +20,6 @@ from raftkv.engine.membership.address_book import decode_address
 from raftkv.engine.offline.check import Report, check_fully, data_directory_in, locked_for_reading
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.offline.owner import become_owner_of_data
-from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
 from raftkv.engine.storage.handle import DirectoryHandle
@@ -28,7 +27,7 @@ from raftkv.engine.storage.log.backends import storage_of
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.state.installs import read_pointer
-from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
@@ -200,8 +199,8 @@ def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:
 
 def _applied_in(path: Path) -> int | None:
     try:
-        with closed_state(path / read_pointer(path).directory) as database:
-            return applied_of(database.get(APPLIED_KEY)).index
+        with closed_state(path / read_pointer(path).directory) as state:
+            return state.applied().index
     except (StorageFailure, DataDirRefused):
         return None
 

@@ -14,7 +14,7 @@ from raftkv.cli.options import ask_for_confirmation
 from raftkv.cli.output import ProgressDisplay
 from raftkv.engine.offline.check import check_quickly
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
-from raftkv.engine.offline.state_check import closed_state
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.server.core.keyspace.layout import SLOT_TABLE_ROW
 
 _CONFIRMATION = "yes, lose them"

@@ -15,14 +15,13 @@ from dataclasses import dataclass
 
 from raftkv.engine.digests import COMPARISON_ROW, decode_comparison
 from raftkv.engine.offline.check import Report
-from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.log.backends import Storage, open_log, storage_of
 from raftkv.engine.storage.replacement import keep_replaced
 from raftkv.engine.storage.state.recovery import recover_log
-from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.state.store import KvStore, closed_state
 from raftkv.raft.membership import Membership, decode_membership, encode_membership, initial_membership
 from raftkv.raft.types import MEMBERSHIP, Entry, EntryId, HardState
 

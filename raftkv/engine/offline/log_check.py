@@ -33,7 +33,7 @@ from raftkv.engine.storage.log.rows import (
     entry_key,
     entry_of,
     hard_state_of,
-    index_of,
+    whole_rows,
 )
 from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.rocks import open_read_only, rows_between
@@ -99,9 +99,9 @@ class _RocksReader:
     def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
         """Yield the stored entries in [first, end), with a `LogCorrupted` in place of each corrupt entry."""
         end_key = ENTRIES_END if end is None else entry_key(end)
-        for key, row in rows_between(self._database, entry_key(first), end_key):
+        for index, row in whole_rows(rows_between(self._database, entry_key(first), end_key)):
             try:
-                yield entry_of(index_of(key), key, row)
+                yield entry_of(index, row)
             except LogCorrupted as fault:
                 yield fault
 

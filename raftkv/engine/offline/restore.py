@@ -19,14 +19,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.overlay import Overlay
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
-from raftkv.engine.storage.state.store import APPLIED_KEY, KvStore, applied_of
+from raftkv.engine.storage.state.store import KvStore, closed_state
 from raftkv.raft.types import NOBODY, EntryId, HardState
 
 _STALL_SECONDS: Final = 0.05
@@ -52,7 +51,7 @@ def restoring(
     with closing(DataDir.open(path, node_id, is_restore=True)) as data_dir:
         yield data_dir.state_path
         with closed_state(data_dir.state_path, scratch=data_dir.path) as state:
-            applied = applied_of(state.get(APPLIED_KEY))
+            applied = state.applied()
             cluster_version = state.get(CLUSTER_VERSION_ROW)
         assert not applied.membership, "the state still has the old cluster's membership"
         data_dir.prepare_cluster_version(cluster_version)

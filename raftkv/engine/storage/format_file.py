@@ -16,7 +16,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import decode_fields, encode_fields, read_file, replace_file
 from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
-_FORMAT: Final = 15
+_FORMAT: Final = 16
 
 
 def write_format(path: Path, version: int) -> None:

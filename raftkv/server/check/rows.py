@@ -11,18 +11,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec import DecodeError, msgpack
-from rocksdict import Rdict
 
 from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.offline.findings import Findings, OnProgress
-from raftkv.engine.offline.state_check import PART, closed_state
+from raftkv.engine.offline.state_check import PART
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.engine.storage.rocks import rows_between
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
-from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.engine.storage.state.store import ClosedState, closed_state
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.core.acl.users import decode_user
 from raftkv.server.core.keyspace import layout
@@ -52,9 +50,9 @@ def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[
     Return the key count for each on-disk database number, or {} if a storage error ends the scan.
     """
     try:
-        with closed_state(path) as database:
-            check = _StateCheck(database, findings)
-            total = int(database.property_int_value("rocksdb.estimate-num-keys") or 0)
+        with closed_state(path) as state:
+            check = _StateCheck(state, findings)
+            total = state.estimate_rows_count()
             check.run(lambda done: on_progress(PART, done, total))
             return dict(check.keys)
     except StorageFailure as failure:
@@ -68,9 +66,9 @@ def shard_notes(path: Path) -> list[str]:
     The list is empty without sharding. The data must have passed `check_rows`. Raises StorageFailure if the
     database cannot be read.
     """
-    with closed_state(path) as database:
-        table_row = database.get(layout.SLOT_TABLE_ROW)
-        owned_row = database.get(layout.OWNED_SLOTS_ROW)
+    with closed_state(path) as state:
+        table_row = state.get(layout.SLOT_TABLE_ROW)
+        owned_row = state.get(layout.OWNED_SLOTS_ROW)
     if table_row is None or owned_row is None:
         return []
     table = decode_table(table_row)
@@ -84,12 +82,11 @@ def shard_notes(path: Path) -> list[str]:
 class _StateCheck:
     """Checks all rows of a stopped node in one pass, and compares keys with expiry indexes and counters."""
 
-    def __init__(self, database: Rdict, findings: Findings) -> None:
-        self._database = database
+    def __init__(self, state: ClosedState, findings: Findings) -> None:
+        self._state = state
         self._add = partial(findings.add, PART)
-        offset = layout.unpack_version_offset(database.get(layout.VERSION_OFFSET_ROW))
-        applied = applied_of(database.get(APPLIED_KEY))
-        self._version_max = applied.index + offset
+        offset = layout.unpack_version_offset(state.get(layout.VERSION_OFFSET_ROW))
+        self._version_max = state.applied().index + offset
         #: Number of keys by physical database.
         self.keys: Counter[int] = Counter()
         self._expiring: Counter[int] = Counter()
@@ -100,22 +97,22 @@ class _StateCheck:
         self._database_map = {database_number: database_number for database_number in range(DATABASE_COUNT)}
         #: Rows to look up: (key, function that gets the row and returns a description of the problem, or "").
         self._expected: list[tuple[bytes, Callable[[bytes | None], str]]] = []
-        self._trees = TreeCheck(database.get)
+        self._trees = TreeCheck(state.get)
         self._elements_count = 0
         #: The served slots, or None without sharding. Rows of other slots may be an incomplete copy, so their
         #: trees are not checked.
         self._ownership: Ownership | None = None
-        if (owned := database.get(layout.OWNED_SLOTS_ROW)) is not None:
+        if (owned := state.get(layout.OWNED_SLOTS_ROW)) is not None:
             with suppress(DecodeError):  # `_check_slots` reports it
-                physical_db = (database.get(layout.db_map_row(0)) or b"\0")[0]
+                physical_db = (state.get(layout.db_map_row(0)) or b"\0")[0]
                 self._ownership = Ownership(decode_ranges(owned), physical_db)
         self._relocation: Relocation | None = None
         #: The prefix of the pages that are being copied to their key's slot. No key refers to them yet.
         self._copy_prefix: bytes | None = None
         with suppress(DecodeError):
-            if row := database.get(layout.RELOCATION_ROW):
+            if row := state.get(layout.RELOCATION_ROW):
                 self._relocation = decode_relocation(row)
-            if row := database.get(layout.MIRROR_ROW):
+            if row := state.get(layout.MIRROR_ROW):
                 _, self._copy_prefix = _decode_mirror(row)
         #: True if the size of a key is unknown.
         self._has_corrupt_key = False
@@ -130,19 +127,13 @@ class _StateCheck:
             layout.COUNTS: self._check_counts,
             layout.USERS: _check_user,
             layout.DB_MAP: self._check_db_map,
-            layout.FUNCTIONS: partial(library_fault, database.get),
+            layout.FUNCTIONS: partial(library_fault, state.get),
             layout.SCRIPTS: script_fault,
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
-        single = (
-            APPLIED_KEY,
-            CLUSTER_VERSION_ROW,
-            COMPARISON_ROW,
-            layout.VERSION_OFFSET_ROW,
-            layout.LAST_ID_ROW,
-        )
-        for count, (row_key, row) in enumerate(rows_between(self._database), 1):
+        single = (CLUSTER_VERSION_ROW, COMPARISON_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW)
+        for count, (row_key, row) in enumerate(self._state.scan(b"", None), 1):
             if row_key not in single:
                 check = self._checks.get(row_key[0]) if row_key else None
                 fault = "unknown row kind" if check is None else check(row_key, row)
@@ -205,9 +196,7 @@ class _StateCheck:
             return prefix is not None
         cursor = self._relocation.cursor
         is_ahead = cursor is not None and row_key[2:] >= cursor
-        return not is_ahead and self._database.get(layout.STRAYS_FIRST + prefix) != pack(
-            layout.key_of(row_key)
-        )
+        return not is_ahead and self._state.get(layout.STRAYS_FIRST + prefix) != pack(layout.key_of(row_key))
 
     def _expect_expiry(self, table: int, expires_ms: int, row_key: bytes) -> None:
         def fault_of(found: bytes | None) -> str:
@@ -268,7 +257,7 @@ class _StateCheck:
         self._expected = []
         if not expected:
             return
-        found: Any = self._database.get([row_key for row_key, _ in expected])
+        found = self._state.get_all([row_key for row_key, _ in expected])
         for (_, fault_of), row in zip(expected, found, strict=True):
             fault = fault_of(row)
             if fault:

@@ -22,11 +22,8 @@ from pathlib import Path
 from random import Random
 from typing import Final, Literal
 
-from rocksdict import Rdict
-
 from raftkv.engine.storage.overlay import WriteBatch
-from raftkv.engine.storage.rocks import open_read_only, rows_between
-from raftkv.engine.storage.state.store import state_options
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
@@ -125,32 +122,15 @@ def write_rdb(
 @contextmanager
 def _opened(path: Path) -> Iterator[Keyspace]:
     """Open RocksDB at `path` read-only, and yield its keyspace. Raises StorageFailure if unreadable."""
-    with open_read_only(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
+    with closed_state(path, scratch=path) as state:
         yield Keyspace(
-            WriteBatch(_ClosedRows(rows)),
+            WriteBatch(state),
             RecordCache(_CACHE_BYTES),
             index=0,
             lookups=Lookups(),
             random=Random(),
             timer_ns=time.monotonic_ns,
         )
-
-
-class _ClosedRows:
-    """Provides key lookups and range scans on a read-only RocksDB database, such as a checkpoint."""
-
-    def __init__(self, database: Rdict) -> None:
-        self._database = database
-
-    def get(self, row_key: bytes) -> bytes | None:
-        row: bytes | None = self._database.get(row_key)
-        return row
-
-    def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        return rows_between(self._database, first, end)
-
-    def view(self) -> Callable[[bytes], bytes | None]:
-        return self.get
 
 
 class _ShardWriter(PayloadWriter):

@@ -43,6 +43,8 @@ _COMMANDS = (
     "SPUBLISH @channel %",
 )
 _RARE_COMMANDS = (
+    "SET @string# &",
+    "HSET @hash # &",
     "UNLINK @hash @zset @long",
     "COPY @list @copy REPLACE",
     "PEXPIRE @set #",
@@ -50,6 +52,8 @@ _RARE_COMMANDS = (
 )
 #: Only without shards, where no ledger is checked.
 _RAREST_COMMANDS = ("FLUSHALL", "FLUSHDB", "ACL SETUSER user# on >#")
+#: The size of the values that `&` stands for. They are stored in three parts.
+_LARGE_BYTES = 600_000
 _PAUSE_SECONDS = 0.03
 _MOVE_PAUSE_SECONDS = 0.4
 
@@ -62,6 +66,8 @@ def drawn_write(tag: str, source: random.Random, *, has_shards: bool = False) ->
     while "#" in text or "%" in text:
         text = text.replace("#", str(source.randint(1, 999)), 1)
         text = text.replace("%", source.randbytes(source.choice((4, 40, 1000))).hex(), 1)
+    if "&" in text:
+        text = text.replace("&", source.randbytes(_LARGE_BYTES // 2).hex())
     return tuple(text.split())
 
 

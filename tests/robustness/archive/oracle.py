@@ -17,6 +17,8 @@ from random import Random
 from msgspec import Struct, msgpack
 from rocksdict import AccessType, Options, Rdict
 
+from tests.support.parts import joined_rows
+
 Rows = dict[bytes, bytes]
 
 #: The store's own row. It begins with the index, the term and the log time of the last entry.
@@ -149,6 +151,6 @@ def stored_rows(data_dir: Path) -> Rows:
     (current,) = data_dir.glob("state*/CURRENT")
     database = Rdict(str(current.parent), Options(raw_mode=True), access_type=AccessType.read_only())
     try:
-        return {key: row for key, row in database.items() if isinstance(key, bytes)}
+        return joined_rows((key, row) for key, row in database.items() if isinstance(key, bytes))
     finally:
         database.close()

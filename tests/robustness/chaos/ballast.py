@@ -10,6 +10,7 @@ from typing import Any
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer, Wire, error_prefix
 
+#: The mean size of the values.
 VALUE_BYTES = 64 << 10
 _PIPELINE_COUNT = 128
 #: Errors during a leader change or overload. All commands here are safe to retry.
@@ -18,6 +19,11 @@ _PASSING = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN")
 
 def key_of(number: int) -> str:
     return f"ballast:{number}"
+
+
+def size_of(number: int) -> int:
+    """Return the size of a key's value. One in 17 is stored in three parts."""
+    return VALUE_BYTES // 2 if number % 17 else 9 * VALUE_BYTES
 
 
 def ask_standalone(node: NodeProcess, *commands: tuple[str | bytes | int, ...]) -> list[Any]:
@@ -56,7 +62,7 @@ class Ballast:
         for first in range(0, len(numbers), _PIPELINE_COUNT):
             some = numbers[first : first + _PIPELINE_COUNT]
             self.count = max(self.count, max(some) + 1)
-            replies = self._ask([("SET", key_of(number), os.urandom(VALUE_BYTES)) for number in some])
+            replies = self._ask([("SET", key_of(number), os.urandom(size_of(number))) for number in some])
             self.stored |= {number for number, reply in zip(some, replies, strict=True) if reply == b"OK"}
             if errors := [reply for reply in replies if reply != b"OK"]:
                 assert set(map(error_prefix, errors)) == {"MISCONF"}, errors

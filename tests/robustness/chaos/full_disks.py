@@ -16,7 +16,14 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from tests.robustness.chaos.ballast import VALUE_BYTES, Ballast, ask_standalone, key_of, wait_for_writes
+from tests.robustness.chaos.ballast import (
+    VALUE_BYTES,
+    Ballast,
+    ask_standalone,
+    key_of,
+    size_of,
+    wait_for_writes,
+)
 from tests.robustness.chaos.disks import SmallDisk
 from tests.robustness.options import Options, say
 from tests.support.cli import raftkv
@@ -87,11 +94,11 @@ class Bench:
             while not is_over.wait(_READ_PAUSE_SECONDS):
                 begin = time.monotonic()
                 try:
-                    (reply,) = ask_standalone(node, ("STRLEN", key_of(1)))
+                    (reply,) = ask_standalone(node, ("STRLEN", key_of(0)))
                 except NoAnswer as failure:
                     reply = failure
                 seconds.append(time.monotonic() - begin)
-                if reply not in (0, VALUE_BYTES):
+                if reply not in (0, size_of(0)):
                     failures.append(f"node {node.node_id}: {reply}")
 
         threads = [threading.Thread(target=read, args=(node,)) for node in self.cluster.nodes]

@@ -9,9 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.engine.offline.findings import Findings
-from raftkv.engine.offline.state_check import closed_state
-from raftkv.engine.storage.rocks import rows_between
 from raftkv.engine.storage.state.installs import read_pointer
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.ownership import Ownership, SlotRanges, decode_ranges
@@ -164,11 +163,11 @@ def _checked_slots(node: NodeProcess) -> SlotRanges:
     findings = Findings()
     check_rows(path, findings, lambda *_: None)
     assert not findings.all(), f"node {node.node_id}: {findings.all()}"
-    with closed_state(path) as database:
-        ownership = Ownership(decode_ranges(database[layout.OWNED_SLOTS_ROW]), 0)
+    with closed_state(path) as state:
+        ownership = Ownership(decode_ranges(state.get(layout.OWNED_SLOTS_ROW) or b""), 0)
         foreign = [
             row_key
-            for row_key, _ in rows_between(database)
+            for row_key, _ in state.scan(b"", None)
             if row_key[0] in _SLOT_OFFSETS and ownership.hides(row_key, _SLOT_OFFSETS[row_key[0]])
         ]
     assert not foreign, f"node {node.node_id} has {len(foreign)} rows of other slots: {foreign[:3]}"

@@ -22,6 +22,9 @@ _KEYS_COUNT = 2000
 #: The clients use only the first keys, so no read detects corruption in the rest before it is copied.
 _HOT_KEYS_COUNT = 300
 _VALUE_BYTES = 1000
+#: The values of these keys are stored in three parts.
+_LARGE_KEYS = range(0, _KEYS_COUNT, 280)
+_LARGE_VALUE_BYTES = 600_000
 #: The pause between two requests leaves CPU time for the nodes.
 _PAUSE_SECONDS = 0.005
 _ANSWER_SECONDS = 2.0
@@ -29,7 +32,8 @@ _NOT_DONE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING")
 
 
 def _value_of(key: int, version: int) -> bytes:
-    return b"%d " % version + shake_128(b"%d %d" % (key, version)).digest(_VALUE_BYTES)
+    size_bytes = _LARGE_VALUE_BYTES if key in _LARGE_KEYS else _VALUE_BYTES
+    return b"%d " % version + shake_128(b"%d %d" % (key, version)).digest(size_bytes)
 
 
 class Clients:

@@ -35,6 +35,8 @@ _SMALL_LOG = {
     "log_cache_bytes_max": 32 << 10,
 }
 _PAGE_SIZE = 1000
+#: The first call of each page is padded to this size, so that it is stored in three parts.
+_LARGE_BYTES = 600_000
 
 _Result = TypeVar("_Result")
 
@@ -84,6 +86,8 @@ class Ledger(State):
 
     @command
     def append(self, call: str, refuses: bool) -> int:
+        if self.total % _PAGE_SIZE == 0:
+            call = call.rjust(_LARGE_BYTES)
         self.total += 1
         self.history[self.total] = self.recent[self.total % 100] = call
         self.recent.expire(self.total % 100, 0.2)
@@ -101,7 +105,8 @@ class Ledger(State):
         return self.total
 
     def page(self, first: int) -> list[str | None]:
-        return [self.history.get(each) for each in range(first, min(first + _PAGE_SIZE, self.total + 1))]
+        calls = map(self.history.get, range(first, min(first + _PAGE_SIZE, self.total + 1)))
+        return [call and call.lstrip() for call in calls]
 
 
 async def _until_settled(call: Callable[[], Awaitable[_Result]]) -> _Result:

@@ -40,6 +40,8 @@ local length = redis.call('RPUSH', KEYS[1], ARGV[1])
 redis.call('PUBLISH', KEYS[1], ARGV[1])
 return length
 """
+#: The first element of most lists. Its row and its log entry are stored in three parts.
+_LARGE_ZERO = "0".rjust(600_000)
 #: The forms of appending that one load mixes.
 _MIXES = (("RPUSH",), ("RPUSH", "PUBLISH"), ("RPUSH", "EVAL"), ("RPUSH", "PUBLISH", "EVAL", "MULTI"))
 
@@ -265,7 +267,7 @@ async def _term_of(node: NodeProcess) -> str | None:
 
 
 def _requests_of(form: str, key: str, number: int) -> list[Request]:
-    append = ("RPUSH", key, number)
+    append = ("RPUSH", key, number or _LARGE_ZERO)
     match form:
         case "EVAL":
             return [("EVAL", _SCRIPT, 1, key, number)]

@@ -5,9 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Final
 
+from raftkv.engine.storage.rocks import rows_between
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
 from tests.support.driven.invariants import check_cache
+from tests.support.parts import joined_rows
 
 #: A node's cache is compared with its rows at commit indexes that are multiples of this.
 _CACHE_CHECK_ENTRIES: Final = 20
@@ -51,6 +53,7 @@ class Invariants:
             if log.commit_index % _CACHE_CHECK_ENTRIES == 0 and machine not in self.corrupted:
                 rows = server.engine.disks.kv_store
                 outside(check_cache, SimpleNamespace(executor=server.executor, group=group, rows=rows))
+                outside(joined_rows, rows_between(rows._database))  # no part is missing or stale
 
         if group.is_leader:
             first = self._leaders.setdefault(term, machine)

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftkv.engine.health.reports import Priority
 from raftkv.engine.storage.directory import REJOINS
+from raftkv.engine.storage.rocks import PART_BYTES
 from raftkv.server.core.keyspace.slots import slot_of
 from tests.simulation.nodes.consumers import Consumers
 from tests.simulation.nodes.invariants import Invariants
@@ -25,6 +26,7 @@ from tests.simulation.nodes.subscribers import Subscribers
 from tests.simulation.nodes.workload import TAG, Workload
 from tests.simulation.nodes.world import World, simulate
 from tests.support.file_corruption import KINDS, corrupt_file
+from tests.support.parts import parts_of_size
 from tests.support.wire import NoAnswer
 
 EPISODES_COUNT: Final = 6
@@ -48,18 +50,22 @@ _NEEDLESS_EVENTS: Final = ("transfer", "starved", "clock_skew", "time_ahead")
 _RECOVERY_SECONDS: Final = 90
 #: Multiples of this seed run without clients, because new entries can repair a follower that is stuck.
 _IDLE_SEED: Final = 5
+#: Odd seeds store rows and log entries in parts of one of these sizes.
+_SMALL_PART_BYTES: Final = (5, 17, 53)
 
 
 def run_seed(seed: int, episodes_count: int = EPISODES_COUNT, *, mutant: str = "") -> str:
     """Play a seed, and return a summary with its trace. An exception gets a note with the replay command."""
     answered_count = 0
+    part_bytes = Random(seed).choice(_SMALL_PART_BYTES) if seed % 2 else PART_BYTES
 
     async def play(world: World) -> None:
         nonlocal answered_count
         answered_count = await _play(world, episodes_count, has_clients=seed % _IDLE_SEED != 0)
 
     try:
-        world = simulate(play, seed)
+        with parts_of_size(part_bytes):
+            world = simulate(play, seed)
     except Exception as error:
         options = f"--seed {seed} --episodes {episodes_count}" + f" --mutant {mutant}" * bool(mutant)
         error.add_note(f"Replay it with: VERBOSE=1 python -m tests.simulation.nodes {options}")

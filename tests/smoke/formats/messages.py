@@ -44,6 +44,8 @@ _CONSTANTS = {
     "engine.digests": "COMPARISON_ROW",
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
+    "engine.storage.rocks": "PART_BYTES",
+    "engine.storage.state.parts": "LAST_NUMBERS_FIRST PARTS_FIRST",
     "engine.storage.state.store": "APPLIED_KEY",
     "engine.storage.errors": "STATE_DROPPED SnapshotErrorCode",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",

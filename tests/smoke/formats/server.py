@@ -38,6 +38,7 @@ def _requests(tag: str) -> Iterator[tuple[str, str]]:
     yield f"SET @expiring a PXAT {_EXPIRES_MS}", "PEXPIRETIME @expiring; PERSIST @expiring"
     yield f"SET @spliced {_LONG[:2000]}; SETRANGE @spliced 900 edit", "GET @spliced"
     yield f"SET @long {_LONG}", "GET @long"
+    yield f"SET @parts {_LONG * 40}end", "STRLEN @parts; GETRANGE @parts 262140 262150; GETRANGE @parts -9 -1"
     yield (
         "SETBIT @chunks 800000 1; SETBIT @chunks 70000 1",
         "BITPOS @chunks 1; BITCOUNT @chunks; STRLEN @chunks",

@@ -29,6 +29,7 @@ from raftkv.engine.storage.log.rows import (
     hard_state_of,
     hard_state_row,
     index_of,
+    whole_rows,
 )
 from raftkv.engine.storage.log.writes import LogWrites, log_failures
 from raftkv.engine.storage.rocks import maybe_compact, rows_between
@@ -38,8 +39,6 @@ from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 #: Limits on the number and total size of the latest entries that are verified at startup.
 VERIFIED_ENTRIES_MAX = 10_000
 VERIFIED_BYTES_MAX = 64 << 20
-#: More rows than this are deleted by one range tombstone, which slows every later read a little.
-_POINT_DELETES_MAX = 256
 
 
 class GroupLog:
@@ -99,8 +98,8 @@ class GroupLog:
             self._check_fits(entries)
             for entry in entries:
                 self.appended_bytes += len(entry.payload) + ENTRY_HEADER_BYTES
-            if entries[-1].index < self.last_index:
-                self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
+            # Overwriting is not enough, because an old entry may have more parts than its replacement.
+            _delete(batch, first=entries[0].index, end=self.last_index + 1)
         self._writes.write(batch, entries)
         if hard_state is not None:
             self.hard_state = hard_state
@@ -154,7 +153,7 @@ class GroupLog:
     def _drop(self, boundary: EntryId, *, end: int) -> None:
         """Atomically delete the entries below index `end` and save `boundary` as the last compacted entry."""
         batch = WriteBatch(raw_mode=True)
-        self._delete(batch, first=self.first_index, end=end)
+        _delete(batch, first=self.first_index, end=end)
         batch.put(BOUNDARY_KEY, boundary_row(boundary))
         self._writes.write(batch)
         self.boundary = boundary
@@ -170,8 +169,10 @@ class GroupLog:
         assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
         entries: list[Entry] = []
         size = 0
-        rows = rows_between(self._database, entry_key(first), ENTRIES_END)
-        with self._writes.recording_corruption("reading the Raft log"), closing(rows):
+        parts = rows_between(self._database, entry_key(first), entry_key(end))
+        # Close the iterator explicitly. In a traceback, it would keep the database open and locked.
+        with self._writes.recording_corruption("reading the Raft log"), closing(parts):
+            rows = whole_rows(parts)
             for index in range(first, end):
                 entry = _next_entry(index, rows)
                 size += len(entry.payload)
@@ -190,14 +191,6 @@ class GroupLog:
             assert entry.index == index, f"got entry {entry.index}, expected entry {index}"
             assert entry.term >= term, f"entry {index} of term {entry.term} after term {term}"
             term = entry.term
-
-    def _delete(self, batch: WriteBatch, *, first: int, end: int) -> None:
-        """Add the deletion of the entries [first, end) to the batch."""
-        if end - first > _POINT_DELETES_MAX:
-            batch.delete_range(entry_key(first), entry_key(end))
-        else:
-            for index in range(first, end):
-                batch.delete(entry_key(index))
 
     def _find_last_index(self) -> int:
         """Return the index of the last stored entry, or of the last compacted entry if the log is empty.
@@ -224,7 +217,8 @@ class GroupLog:
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
         term = 0
         size = 0
-        with closing(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END, is_reversed=True)) as rows:
+        with closing(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END, is_reversed=True)) as parts:
+            rows = whole_rows(parts)
             for index in range(self.last_index, first - 1, -1):
                 entry = _next_entry(index, rows)
                 if term and entry.term > term:
@@ -235,14 +229,23 @@ class GroupLog:
                     return
 
     def _stored_term(self, index: int) -> int:
-        key = entry_key(index)
-        return entry_of(index, key, self._database.get(key)).term
+        return self.read(index, index + 1, 0)[0].term
 
 
-def _next_entry(index: int, rows: Iterator[tuple[bytes, bytes]]) -> Entry:
-    for key, row in rows:
-        return entry_of(index, key, row)
-    raise LogCorrupted(index, "row is missing")
+def _delete(batch: WriteBatch, *, first: int, end: int) -> None:
+    """Add the deletion of the entries [first, end), with all of their parts, to the batch.
+
+    Each range tombstone slows reads a little, but there are few of them between two calls of `reclaim`.
+    """
+    if first < end:  # RocksDB would skip an empty range, and `integrity` would take that for a lost write
+        batch.delete_range(entry_key(first), entry_key(end))
+
+
+def _next_entry(index: int, rows: Iterator[tuple[int, bytes]]) -> Entry:
+    found_index, row = next(rows, (0, b""))
+    if found_index != index:
+        raise LogCorrupted(index, "row is missing")
+    return entry_of(index, row)
 
 
 class TermRuns:

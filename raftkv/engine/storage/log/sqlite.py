@@ -30,7 +30,6 @@ from raftkv.engine.storage.files import (
 )
 from raftkv.engine.storage.log.pluggable import LogChange, StoredLog
 from raftkv.engine.storage.log.rows import (
-    entry_key,
     entry_of,
     entry_row,
 )
@@ -114,7 +113,7 @@ class SqliteLog:
         query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
         with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
             for index, row in rows:
-                yield entry_of(index, entry_key(index), row)
+                yield entry_of(index, row)
 
     def close(self) -> None:
         """Close the SQLite connections and the auxiliary `<path>-synced` file. Raises StorageFailure."""

@@ -11,8 +11,8 @@ from rocksdict import Rdict, WriteBatch, WriteOptions
 
 from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, failure_of
 from raftkv.engine.storage.log.integrity import SYNCED_FILE
-from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row, entry_key, entry_row
-from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row, entry_row, part_key
+from raftkv.engine.storage.rocks import is_data_lost, split_row
 from raftkv.raft.types import Entry
 
 
@@ -40,10 +40,11 @@ class LogWrites:
     def write(self, batch: WriteBatch, entries: Sequence[Entry] = ()) -> None:
         """Write a batch and `entries` atomically, without syncing them. Raises StorageFailure."""
         self._raise_failure()
-        count = self._written_count + len(batch) + len(entries) + 1
+        for entry in entries:
+            for number, part in enumerate(split_row(entry_row(entry))):
+                batch.put(part_key(entry.index, number), part)
+        count = self._written_count + len(batch) + 1
         batch.put(COUNT_KEY, count_row(count))
-        for entry in entries:  # last, because a batch that grows after a large row copies that row
-            batch.put(entry_key(entry.index), entry_row(entry))
         try:
             self.database.write(batch, self._options)
         except Exception as error:

@@ -31,10 +31,10 @@ from raftkv.engine.storage.errors import (
     reading,
 )
 from raftkv.engine.storage.files import read_file, remove_tree, replace_file, sync_directory, sync_file
-from raftkv.engine.storage.rocks import is_data_lost, open_read_only
+from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
-from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
+from raftkv.engine.storage.state.store import closed_state
 from raftkv.engine.storage.state.verify import verify_tables
 from raftkv.raft.types import ProtocolError
 
@@ -235,11 +235,9 @@ class IncomingSnapshot:
         try:
             # If the process is killed, the next attempt or startup cleans up this directory.
             verify_tables(self.files_path, scratch=self._incoming_path)
-            with open_read_only(
-                self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
-            ) as database:
-                applied = applied_of(database.get(APPLIED_KEY))
-                self.cluster_version = database.get(CLUSTER_VERSION_ROW)
+            with closed_state(self.files_path, scratch=self._incoming_path) as state:
+                applied = state.applied()
+                self.cluster_version = state.get(CLUSTER_VERSION_ROW)
         except StorageFailure as failure:
             refusal = SnapshotCorrupted if is_data_lost(failure) else SnapshotRefused
             raise refusal(str(failure)) from failure

@@ -14,7 +14,6 @@ from rocksdict import Rdict, WriteBatch
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
 from raftkv.engine.offline.check import Report, check_fully, check_quickly, locked_for_reading
 from raftkv.engine.offline.findings import FINDINGS_MAX
-from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import encode_fields
@@ -28,7 +27,7 @@ from raftkv.engine.storage.log.rows import (
 )
 from raftkv.engine.storage.log.store import LogStore, log_options
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.storage.state.store import KvStore, closed_state
 from raftkv.engine.system import open_descriptors
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from raftkv.server.check.rows import check_rows

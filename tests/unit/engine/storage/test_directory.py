@@ -109,7 +109,7 @@ def test_a_directory_of_a_newer_cluster_version_is_rejected_with_the_release_tha
     tmp_path: Path,
 ) -> None:
     """The directory does not change."""
-    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 15, "level": 99, "needs": "9.9.9"}))
+    (tmp_path / "FORMAT").write_bytes(files.encode_fields({"format": 16, "level": 99, "needs": "9.9.9"}))
     (tmp_path / "something-new").write_text("x")
     assert refusal_of(tmp_path).startswith(str(UnknownClusterVersion(99, "9.9.9")))
     assert not (tmp_path / "LOCK").exists()

@@ -1,0 +1,118 @@
+"""Stores the state's large rows in parts of `rocks.PART_BYTES`. The numbers are sizes in bytes:
+
+    key                                           content
+    row key                                       part 0
+    00 fe | row key                               number 4 of the last part
+    00 ff | escaped row key | 00 00 | number 4    part 1 and up
+
+A full part is always followed by another, so the last part is shorter and may be empty. A small row is thus
+its own last part, and needs no marker. Readers do not use the number of the last part. It lets a write delete
+the old parts without reading them.
+
+Escaping turns 00 into 00 ff. Both prefixes therefore sort like the row keys, so a range of rows is a range
+under each prefix. Without escaping, the parts of the row "a" would sort after those of "a\\0".
+
+Invariant: the rows under the two prefixes exist exactly for the rows whose part 0 is full. They are written
+and deleted in the same batch as part 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Final
+
+from rocksdict import Rdict, WriteBatch
+
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.rocks import PART_BYTES, rows_between, split_row
+
+LAST_NUMBERS_FIRST: Final = b"\x00\xfe"
+PARTS_FIRST: Final = b"\x00\xff"
+
+
+def part_key(row_key: bytes, number: int) -> bytes:
+    """Return the key under which part `number` of a row is stored. `number` is at least 1."""
+    return b"%b%b\0\0%b" % (PARTS_FIRST, _escaped(row_key), number.to_bytes(4))
+
+
+def _escaped(row_key: bytes) -> bytes:
+    return row_key.replace(b"\0", b"\0\xff")
+
+
+def later_parts(row_key: bytes, get: Callable[[bytes], bytes | None]) -> Iterator[bytes]:
+    """Look up and yield the parts of a large row from number 1 on. Stop early if one is missing."""
+    for number in count(1):
+        if (part := get(part_key(row_key, number))) is None:
+            return
+        yield part
+        if len(part) < PART_BYTES:
+            return
+
+
+def whole_row(row_key: bytes, first_part: bytes, get: Callable[[bytes], bytes | None]) -> bytes:
+    """Return the row whose part 0 is `first_part`. Raises StorageFailure if a part is missing.
+
+    `get` looks up the other parts, and must show the same point in time as `first_part`.
+    """
+    if len(first_part) < PART_BYTES:
+        return first_part
+    parts = [first_part, *later_parts(row_key, get)]
+    if len(parts[-1]) == PART_BYTES:
+        raise StorageFailure(
+            "reading the state", f"Corruption: part {len(parts)} of row {row_key[:48].hex()} is missing"
+        )
+    return b"".join(parts)
+
+
+class PartWriter:
+    """Adds the parts of large rows, and their deletions, to the write batches of one state database."""
+
+    def __init__(self, database: Rdict) -> None:
+        """Find the tables that have large rows. Raises rocksdict exceptions."""
+        self._database = database
+        #: The first bytes of all large rows' keys. Small writes to other tables can bypass this class.
+        self.tables: set[int] = set()
+        #: The number of tombstones that were added since `take_tombstones_count`.
+        self._tombstones_count = 0
+        first = LAST_NUMBERS_FIRST
+        while found := next(rows_between(database, first, PARTS_FIRST), None):
+            prefix = found[0][: len(LAST_NUMBERS_FIRST) + 1]
+            self.tables.add(prefix[-1])
+            first = (int.from_bytes(prefix) + 1).to_bytes(len(prefix))
+
+    def delete_range(self, batch: WriteBatch, first: bytes, end: bytes) -> None:
+        """Delete the later parts of the rows in [first, end)."""
+        if any(first[:1] <= bytes((table,)) < end for table in self.tables):  # range tombstones slow reads
+            batch.delete_range(LAST_NUMBERS_FIRST + first, LAST_NUMBERS_FIRST + end)
+            batch.delete_range(PARTS_FIRST + _escaped(first), PARTS_FIRST + _escaped(end))
+
+    def replace(self, batch: WriteBatch, row_key: bytes, row: bytes | None) -> bytes | None:
+        """Replace the later parts of a row by those of `row`, or delete them if it is None.
+
+        Return part 0, which the caller must store. Raises rocksdict exceptions.
+        """
+        number_key = LAST_NUMBERS_FIRST + row_key
+        old_last_number = int.from_bytes(self._database.get(number_key) or b"")
+        last_number = len(row or b"") // PART_BYTES
+        for number in range(last_number + 1, old_last_number + 1):
+            batch.delete(part_key(row_key, number))
+            self._tombstones_count += 1
+        if row is None or not last_number:
+            if old_last_number:
+                batch.delete(number_key)
+                self._tombstones_count += 1
+            return row
+        self.tables.add(row_key[0])
+        batch.put(number_key, last_number.to_bytes(4))
+        parts = split_row(row)
+        first_part = next(parts)
+        for number, part in enumerate(parts, 1):
+            batch.put(part_key(row_key, number), part)
+        return first_part
+
+    def take_tombstones_count(self) -> int:
+        """Return how many tombstones `replace` has added since the last call. May run on another thread."""
+        tombstones_count = self._tombstones_count
+        self._tombstones_count = 0
+        return tombstones_count
