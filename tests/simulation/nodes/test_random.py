@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 
 import pytest
 
 from tests.simulation.nodes.random_run import EPISODES_COUNT, run_seed
+from tests.simulation.nodes.world import World
 from tests.support.cli import python
 from tests.support.effort import by_effort, seeds
 
@@ -25,3 +27,17 @@ def test_a_seed_gives_the_same_trace_in_another_process(tmp_path: Path) -> None:
     arguments = ("-m", "tests.simulation.nodes", "--seed", "4", "--episodes", "3")
     other = python(*arguments, cwd=tmp_path, PYTHONHASHSEED="random")
     assert other.stdout.splitlines() == [run_seed(4, 3), "seeds 4 to 4: all passed"]
+
+
+@pytest.mark.slow
+def test_a_finished_run_is_freed() -> None:
+    """A search of several hours runs thousands of seeds in one process."""
+
+    def worlds_count() -> int:
+        while gc.collect():
+            pass
+        return sum(type(each) is World for each in gc.get_objects())
+
+    before = worlds_count()
+    run_seed(2)
+    assert worlds_count() <= before
