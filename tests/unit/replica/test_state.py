@@ -213,6 +213,13 @@ def test_long_keys_expire_in_several_entries() -> None:
     assert (entries_count, list(house.rows.scan(b"\x20", b"\x30"))) == (3, [])
 
 
+def test_a_key_of_more_than_64_kb_is_rejected() -> None:
+    house = House()
+    house.run("self.lots['k' * 65536] = Lot(5)")
+    with pytest.raises(ValueError, match="must not be longer than 65536 bytes"):
+        house.run("self.lots['k' * 65537] = Lot(5)")
+
+
 def test_a_read_keeps_no_rows() -> None:
     house = Leader(House)
     house.apply(House.run, "self.numbers[1] = 5")

@@ -21,5 +21,9 @@ class StringTooLong(Exception):
     """A command would create a string longer than `proto_max_bulk_len`."""
 
 
+class KeyTooLong(LimitExceeded):
+    """A command would create a key whose name is longer than `KEY_BYTES_MAX`."""
+
+
 class TooSlow(LimitExceeded):
     """A command exceeded its deadline. Blocking the node any longer could trigger a leader election."""

@@ -206,15 +206,16 @@ def test_unsupported_keys_are_listed_and_can_be_skipped(node: NodeProcess, tmp_p
             b"m" * (2 << 20),
             *(word for n in range(1, 9000) for word in (n, n)),
         )
-        write(source, ["SET a 1", "ARSET array 5 1 2.5 text", long_member])
+        write(source, ["SET a 1", "ARSET array 5 1 2.5 text", long_member, ("RPUSH", "k" * 65537, 1)])
         write(source, [("XGROUP", "CREATE", "log", "g" * 1025, 0, "MKSTREAM")])
         write(source, ["SELECT 17", "SET far 1", "SAVE"])
         checked = raftkv("import", "check", url_of(source), cwd=tmp_path)
     *lines, summary = checked.stdout.splitlines()
-    assert (checked.returncode, summary) == (1, "5 keys, 4 cannot be imported")
+    assert (checked.returncode, summary) == (1, "6 keys, 5 cannot be imported")
     assert sorted((line.split()[3], line.partition(": ")[2]) for line in lines) == [
         ("'array'", "raftkv does not support arrays"),
         ("'far'", "raftkv has only 16 databases"),
+        (f"'{'k' * 100}'...", "its name is longer than 65536 bytes"),
         ("'log'", "RESTORE failed: ERR Bad data format"),
         ("'ranks'", "it has a member of more than 1048576 bytes"),
     ]

@@ -354,6 +354,33 @@ def test_long_keys_are_looked_up_in_several_steps(name: bytes) -> None:
     assert len([*reply.steps()]) >= 4
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        *("SET @ v", "MSET a v @ v", "INCR @", "SETBIT @ 800000 1", "PFADD @ a", "JSON.SET @ $ 1"),
+        *(
+            "HSET @ f v",
+            "RPUSH @ v",
+            "SADD @ m",
+            "ZADD @ 1 m",
+            "XADD @ 1-1 f v",
+            "XGROUP CREATE @ g 0 MKSTREAM",
+        ),
+        *("RENAME old @", "COPY old @", "LMOVE old @ LEFT LEFT", "SORT old STORE @", "ONCE @ 60 LPOP old"),
+        "EVAL redis.call('del','old');redis.pcall('hset',KEYS[1],'f','v') 1 @",
+        "EVAL redis.call('del','old');redis.pcall('set',ARGV[1],'v') 0 @",
+    ],
+)
+def test_a_key_name_of_more_than_64_kb_is_rejected(words: str) -> None:
+    client = single_node().connect_standalone()
+    client.ask("RPUSH old 1")
+    (reply,) = client.ask(words.replace("@", "k" * 65537))
+    assert "ERR key name is longer than 65536 bytes, no changes were made" in str(reply)
+    assert client.ask("KEYS *", f"EXISTS {'k' * 65537}", "LLEN old") == [[b"old"], 0, 1]
+    client.ask(words.replace("@", "k" * 65536))
+    assert client.ask(f"EXISTS {'k' * 65536}") == [1]
+
+
 def test_a_script_can_be_loaded_in_the_entry_that_has_rolled_it_back() -> None:
     node = single_node(command_bytes_max=100_000)
     client = node.connect_standalone()

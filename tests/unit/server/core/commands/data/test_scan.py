@@ -177,6 +177,7 @@ def test_long_patterns_on_long_keys_take_many_steps_or_are_rejected() -> None:
     sliced = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 19
-    replica.write(b"SET", bytes(1 << 20), b"v")
-    assert replica.read(*args) == Error("ERR pattern is too complex for a name of 1048576 bytes")
+    replica.write(b"SET", bytes(1 << 16), b"v")
+    args[1] = b"*" + b"a" * 4000 + b"*"
+    assert replica.read(*args) == Error("ERR pattern is too complex for a name of 65536 bytes")
     assert replica.read(b"KEYS", b"*user:*") == replica.read(b"KEYS", b"a" * 1000 + b"*") == []
