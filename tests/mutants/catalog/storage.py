@@ -17,6 +17,7 @@ from tests.mutants.mutant import Mutant, edited, replaced, returning
 _OLD_VALUES = "unit/engine/storage/log/test_old_values.py"
 _LOG_PARTS = "unit/engine/storage/log/test_parts.py"
 _STATE_PARTS = "unit/engine/storage/state/test_parts.py"
+_CHECKPOINTS = "unit/engine/storage/test_checkpoint_space.py"
 _RECENT_ROWS = "unit/engine/storage/state/test_recent_rows.py"
 
 
@@ -126,5 +127,15 @@ MUTANTS = (
         edited(GroupLog.read, ", closing(parts):", ":"),
         killed_by=f"{_LOG_PARTS}::test_a_failed_read_does_not_keep_the_log_locked",
         failure="StorageFailure: .*lock",
+    ),
+    Mutant(
+        "a_compaction_ignores_a_checkpoint",
+        edited(KvStore.compact, "is_tight and has_checkpoint()", "False"),
+        killed_by=f"{_CHECKPOINTS}::test_beside_a_checkpoint_a_compaction_needs_twice_the_space",
+    ),
+    Mutant(
+        "a_checkpoint_ignores_a_running_compaction",
+        edited(KvStore.checkpoint, "with self._checkpointing:", "if True:"),
+        killed_by=f"{_CHECKPOINTS}::test_a_checkpoint_waits_only_for_a_compaction_that_has_no_space_for_it",
     ),
 )
