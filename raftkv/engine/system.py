@@ -255,6 +255,8 @@ def check_root_is_supported() -> None:
 #: Positions of `tcpi_bytes_acked` and `tcpi_notsent_bytes` in Linux's `struct tcp_info`.
 BYTES_ACKED: Final = slice(120, 128)
 NOTSENT_BYTES: Final = slice(144, 148)
+#: Linux's number for this option. Some builds of Python lack the constant.
+_TCP_NOTSENT_LOWAT: Final = 25
 _TCP_OPTION_ALIASES: Final = {} if IS_LINUX else {"TCP_KEEPIDLE": "TCP_KEEPALIVE"}
 
 
@@ -269,6 +271,17 @@ def enable_keepalive(sock: socket.socket, options: Mapping[str, int]) -> None:
         # macOS rejects options once the peer has reset the connection. The next read reports the reset.
         if IS_LINUX or error.errno not in (errno.EINVAL, errno.ECONNRESET):
             raise
+
+
+def limit_socket_buffers(sock: socket.socket, size_bytes: int) -> None:
+    """On Linux, limit the unsent and the unread data in the kernel. Accepted sockets inherit the limits.
+
+    Data that is sent but not yet acknowledged is not limited, so downloads stay fast on long links. Linux
+    doubles the limit for unread data, to allow for its own overhead.
+    """
+    if IS_LINUX:
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size_bytes)
 
 
 def tcp_info(sock: socket.socket, field: slice) -> int:

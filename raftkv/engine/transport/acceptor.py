@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.engine.config.addresses import join_address
+from raftkv.engine.system import limit_socket_buffers
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text, peer_timeout
@@ -32,6 +33,9 @@ _HANDSHAKES_PER_ITERATION: Final = 4
 _FAILURE_PAUSE_S: Final = 0.1
 _FULL_PAUSE_S: Final = 0.01
 _LOG_INTERVAL_MS: Final = 5000
+#: By default, the kernel buffers megabytes for each client in each direction, and a container's memory limit
+#: includes them. With this limit, unsent replies and unread requests stay where backpressure applies to them.
+_CLIENT_BUFFER_BYTES: Final = 128 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +92,12 @@ class BoundPort:
         *,
         is_temporary: bool = False,
     ) -> Acceptor:
-        """Start accepting connections, each handled by `make_protocol()`. Raises OSError if listening fails.
+        """Start accepting clients, each handled by `make_protocol()`. Raises OSError if listening fails.
 
         `current_context` returns the TLS context for a new connection, or None for plaintext. Closing the
         acceptor releases the port, unless `is_temporary` keeps it bound for a later `listen` call.
         """
+        limit_socket_buffers(self.socket, _CLIENT_BUFFER_BYTES)
         bound = self.socket.dup() if is_temporary else self.socket
         return Acceptor(bound, make_protocol, current_context, limits)
 
