@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.core.config.memory import available_memory
+from raftkv.server.core.config.memory import available_memory, memory_warning
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
@@ -17,6 +18,13 @@ MB = 1 << 20
 GB = 1 << 30
 V1 = "40 36 0:36 / /cg rw shared:1 - cgroup cgroup rw,memory"
 V2 = "46 36 0:42 / /cg rw - cgroup2 cgroup2 rw"
+
+
+def write_control_groups(root: Path, group: str, mount: str, files: dict[str, object]) -> None:
+    texts = {f"cg/{name}": text for name, text in files.items()}
+    for name, text in (texts | {"proc/self/cgroup": group, "proc/self/mountinfo": mount}).items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
 
 
 @pytest.mark.parametrize(
@@ -36,11 +44,24 @@ V2 = "46 36 0:42 / /cg rw - cgroup2 cgroup2 rw"
 def test_default_is_the_lowest_limit_or_half_the_machine(
     tmp_path: Path, group: str, mount: str, files: dict[str, object], expected_gb: int
 ) -> None:
-    texts = {f"cg/{name}": text for name, text in files.items()}
-    for name, text in (texts | {"proc/self/cgroup": group, "proc/self/mountinfo": mount}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
+    write_control_groups(tmp_path, group, mount, files)
     assert available_memory(tmp_path, 24 * GB) == expected_gb * GB
+
+
+@pytest.mark.parametrize(
+    ("limit", "memory_mb", "warning"),
+    [
+        ("max", 1 << 20, ""),
+        (512 * MB, 512, ""),
+        (512 * MB, 2048, "memory is 2048 MB, .* limit is 512 MB, .*; lower memory or raise the limit"),
+        (128 * MB, 256, "memory is 256 MB, .* limit is 128 MB, .*; raise the limit to at least 256 MB"),
+    ],
+)
+def test_memory_above_the_cgroup_limit_gets_a_warning(
+    tmp_path: Path, limit: object, memory_mb: int, warning: str
+) -> None:
+    write_control_groups(tmp_path, "0::/", V2, {"memory.max": limit})
+    assert re.fullmatch(warning, memory_warning(memory_mb * MB, tmp_path))
 
 
 @pytest.mark.parametrize(("memory_mb", "value_mb"), [(512, 16), (2048, 64), (4017, 125), (65536, 256)])
