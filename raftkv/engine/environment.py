@@ -114,9 +114,11 @@ class Environment:
         default_factory=lambda: partial(bind_port, Resolver())
     )
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
-    #: Opens the log in a directory, or creates it if the second argument is True.
-    open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
-    #: Like `open_log`, for the state. Also takes the settings.
+    #: Opens the log in a directory, or creates it if the second argument is True. Also takes the settings.
+    open_log: Callable[[Path, bool, EngineConfig], AnyLogStore] = lambda path, is_new, config: LogStore(
+        path, create=is_new, buffer_bytes_max=config.write_buffer_bytes // 2
+    )
+    #: Like `open_log`, for the state.
     open_state: Callable[[Path, bool, EngineConfig], KvStore] = lambda path, is_new, config: KvStore(
         path,
         create=is_new,

@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -167,7 +166,9 @@ class ClusterMember(ABC):
         # Without an address, this is a single-node cluster with no network access.
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
         self._storage = storage
-        self._environment = Environment(network=self._network, open_log=partial(open_log, storage))
+        self._environment = Environment(
+            network=self._network, open_log=lambda path, is_new, _config: open_log(storage, path, is_new)
+        )
         self._directory = None if directory is None else Path(directory).absolute()
         address = address or "localhost:1"
         bind, port = address_of(listen or address, "listen" if listen else "address")

@@ -174,6 +174,6 @@ def simulated_environment(
         random=random,
         network=network,
         make_loop=partial(ThreadlessLoop, random),
-        open_log=lambda _path, is_new: _CrashingLog(open_log(is_new)),
+        open_log=lambda _path, is_new, _config: _CrashingLog(open_log(is_new)),
         open_state=lambda path, is_new, _config: _CrashingStore(path, is_new),
     )
