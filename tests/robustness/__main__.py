@@ -65,6 +65,11 @@ _WORKLOADS: Final = {
     "mix": Workload(
         "small nodes survive all commands in all sizes", "mix.run", ("seconds",), is_isolated=True
     ),
+    "memory": Workload(
+        "nodes stay within their memory, as the kernel counts it",
+        "memory.run",
+        ("seconds", "nodes", "memory_mb", "data_mb"),
+    ),
     "library": Workload(
         "library replicas survive kill -9", "library.run", ("seconds", "storage", "network", "rate")
     ),
@@ -91,6 +96,7 @@ _STANDARD_SET: Final = (
     "archive --only faults --shards 3",
     "hostile",
     "mix",
+    "memory",
     "library --storage rocksdb --network tcp",
     "library --storage rocksdb --network grpc",
     "library --storage sqlite --network tcp",
@@ -126,7 +132,7 @@ def _parser() -> argparse.ArgumentParser:
         help="local (default) has process faults and partitions; loop-disks adds power loss, and needs root;"
         " namespaces adds disk, clock and DNS faults",
     )
-    add("--nodes", type=int, choices=(3, 5, 7), help="nodes per Raft group (default 3)")
+    add("--nodes", type=int, choices=(1, 3, 5, 7), help="nodes per Raft group (default 3); also for memory")
     add("--shards", type=int, choices=range(1, 6), help="shards between which slots move; also for archive")
     add("--minority-only", action="store_true", help="with namespaces: no fault affects a majority")
     add("--history", type=Path, help="consistency: only check and draw this recorded history")
@@ -136,6 +142,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--corruption", choices=file_corruption.KINDS, help="corruption: use only this kind of corruption")
     add("--restores", type=int, help="archive: restores per scenario (default 50)")
     add("--disk-mb", type=int, help="full-disks: the size of each disk (default 512)")
+    add("--memory-mb", type=int, help="memory: the memory of each node (default 256)")
+    add("--data-mb", type=int, help="memory: the data to store (default six times the memory)")
     add("--storage", choices=("rocksdb", "sqlite"), help="library (default rocksdb)")
     add("--network", choices=("tcp", "grpc"), help="library (default tcp)")
     add("--rate", type=int, help="library: calls per second, or 0 for no limit (default 1000)")
@@ -153,6 +161,8 @@ def _options_of(name: str, given: dict[str, Any]) -> Options:
             raise UsageError(f"{name} does not take --{option.replace('_', '-')}")
     if options.shards > 1 and options.hosts != "local":
         raise UsageError(f"--shards needs --hosts local, not {options.hosts}")
+    if options.nodes == 1 and options.workload != "memory":
+        raise UsageError(f"{name} needs at least three nodes")
     if options.minority_only and options.hosts != "namespaces":
         raise UsageError(f"--minority-only needs --hosts namespaces, not {options.hosts}")
     return options

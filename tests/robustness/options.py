@@ -37,6 +37,8 @@ class Options:
     corruption: str = ""
     restores: int = 50
     disk_mb: int = 512
+    memory_mb: int = 256
+    data_mb: int = 0
     storage: str = "rocksdb"
     network: str = "tcp"
     rate: int = 1000

@@ -170,6 +170,7 @@ def test_long_replies_arrive_intact(call: Any) -> None:
         ("PUT", "/v1/keys/k", bytes(2 << 20), 413, "ERR the request is larger"),
         ("PUT", "/v1/keys/k", bytes(3 << 20), 413, "ERR request body is larger"),
         ("PUT", "/v1/keys/k", (bytes(1 << 20),) * 3, 413, "ERR request body is larger"),
+        ("POST", "/v1/commands", ["SET", "k" * 65537, "v"], 400, "ERR key name is longer than 65536 bytes"),
         ("GET", "/v1/keys/set", None, 409, "WRONGTYPE"),
         ("POST", "/v1/commands", b"[", 400, "ERR invalid body"),
         ("POST", "/v1/commands", b'["\xff"]', 400, "ERR invalid body"),
