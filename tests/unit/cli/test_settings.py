@@ -1,39 +1,85 @@
-"""The default standalone port of a bare `raftkv serve`."""
+"""The default standalone port of `raftkv serve`, and warnings about its settings."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
 from raftkv.cli.settings import config_of
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.core.config import memory
+from raftkv.server.core.config.settings import ServerConfig
 
 
-@pytest.mark.parametrize("flags", [{}, {"data_dir": "d", "port": None}, {"report_replicas": "yes"}])
-def test_a_bare_node_listens_on_the_redis_port(flags: dict[str, str | None]) -> None:
-    config = config_of(None, flags)
+def configs_from_each_source(key: str, value: object, tmp_path: Path) -> list[ServerConfig]:
+    path = tmp_path / "node.toml"
+    path.write_text(f"{key} = {value!r}")
+    configs = [config_of(None, {key: str(value)}), config_of(path, {})]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(f"RAFTKV_{key.upper()}", str(value))
+        return [*configs, config_of(None, {})]
+
+
+def test_a_bare_node_listens_on_the_redis_port() -> None:
+    config = config_of(None, {"port": None}, pytest.fail)
     assert (config.bind, config.standalone_port, config.port) == ("127.0.0.1", 6379, 7001)
 
 
 @pytest.mark.parametrize(
-    ("key", "text"),
+    ("key", "value"),
+    [("data_dir", "d"), ("bind", "127.0.0.1"), ("http_port", 8001), ("sentinel_port", 26379)],
+)
+def test_an_ordinary_setting_leaves_it_open(key: str, value: object, tmp_path: Path) -> None:
+    assert {each.standalone_port for each in configs_from_each_source(key, value, tmp_path)} == {6379}
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
     [
-        ("port", "7001"),
-        ("standalone_port", "0"),
-        ("http_port", "8001"),
-        ("bind", "127.0.0.1"),
+        ("port", 7001),
+        ("standalone_port", 0),
         ("members", "127.0.0.1:7001"),
         ("tls_auth_clients", "no"),
-        ("http_tls", "no"),
+        ("announce_tls_port", 7443),
     ],
 )
-def test_a_network_setting_disables_the_default(key: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert config_of(None, {key: text}).standalone_port == 0
-    monkeypatch.setenv(f"RAFTKV_{key.upper()}", text)
-    assert config_of(None, {}).standalone_port == 0
+def test_a_cluster_or_tls_setting_closes_it(key: str, value: object, tmp_path: Path) -> None:
+    assert {each.standalone_port for each in configs_from_each_source(key, value, tmp_path)} == {0}
 
 
-def test_even_an_empty_config_file_disables_the_default(tmp_path: Path) -> None:
-    path = tmp_path / "node.toml"
-    path.touch()
-    assert config_of(path, {}).standalone_port == 0
+def test_it_needs_a_password_beyond_loopback() -> None:
+    with pytest.raises(ConfigError, match="is reachable from other machines; set requirepass"):
+        config_of(None, {"bind": "0.0.0.0"})
+
+
+TLS = {"tls_port": "7443", "tls_cert_file": "c", "tls_key_file": "k", "tls_auth_clients": "no"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedies"),
+    [
+        ({"port": "6390"}, ["standalone_port"]),
+        ({"port": "6390", "standalone_port": "0"}, []),
+        ({"members": "127.0.0.1:7001"}, []),
+        (TLS, ["tls_standalone_port"]),
+        (TLS | {"tls_standalone_port": "6379"}, []),
+    ],
+)
+def test_a_single_node_with_only_a_cluster_port_gets_a_warning(
+    flags: dict[str, str], remedies: list[str]
+) -> None:
+    warnings: list[str] = []
+    config_of(None, flags, warnings.append)
+    assert [re.findall(r"only a cluster port.*; set (\w+)", each)[0] for each in warnings] == remedies
+
+
+def test_memory_above_the_cgroup_limit_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "_cgroup_limit", lambda _root: 512 << 20)
+    warnings: list[str] = []
+    for flags in {}, {"memory": "2gb"}:
+        config_of(None, flags, warnings.append)
+    assert [each.partition(", so")[0] for each in warnings] == [
+        "memory is 2048 MB, but the cgroup memory limit is 512 MB"
+    ]

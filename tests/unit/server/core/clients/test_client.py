@@ -24,6 +24,8 @@ CLUSTER_DOWN = b"-CLUSTERDOWN no leader available, no changes were made\r\n"
 NOT_CONFIRMED = b"-CLUSTERDOWN could not confirm the read with a quorum\r\n"
 UNKNOWN = b"-UNKNOWN timed out waiting for the result of the write; it may or may not be applied\r\n"
 
+HINT = b"; set standalone_port for a port without this limit\r\n"
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 7, 64, 10_000])
@@ -90,7 +92,7 @@ def test_a_follower_redirects_key_commands_to_the_leader() -> None:
 def test_keys_of_several_slots_are_rejected_everywhere(node_id: int) -> None:
     """redis cluster specification, CROSSSLOT. Keys with the same tag share a slot."""
     cluster = three_nodes()
-    cross_slot = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n"
+    cross_slot = b"-CROSSSLOT Keys in request don't hash to the same slot" + HINT
     assert (
         talk(cluster[node_id], "MSET a 1 b 2", "MGET a b", "DEL a b", "EXISTS a b").take() == 4 * cross_slot
     )
@@ -104,14 +106,14 @@ def test_keys_of_several_slots_are_rejected_everywhere(node_id: int) -> None:
 def test_other_databases_are_rejected_everywhere(node_id: int) -> None:
     """redis 7.2 in cluster mode. Rejected commands have no effect."""
     cluster = three_nodes()
-    move = b"-ERR MOVE is not allowed in cluster mode\r\n"
-    swapdb = b"-ERR SWAPDB is not allowed in cluster mode\r\n"
+    move = b"-ERR MOVE is not allowed in cluster mode" + HINT
+    swapdb = b"-ERR SWAPDB is not allowed in cluster mode" + HINT
     copy = b"-ERR DB index is out of range\r\n"
     lines = ("MOVE a 1", "SWAPDB 0 1", "COPY {a}1 {a}2 DB 1")
     assert [talk(cluster[node_id], line).take() for line in lines] == [move, swapdb, copy]
     assert talk(cluster[node_id], *lines).take() == move + swapdb + copy
     lines = ("SET a 1", "MOVE a 1", "COPY a {a}2 DB 0", "COPY a b DB 1", "GET a")
-    cross_slot = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n"
+    cross_slot = b"-CROSSSLOT Keys in request don't hash to the same slot" + HINT
     assert talk(cluster[1], *lines).take() == b"+OK\r\n" + move + b":1\r\n" + cross_slot + b"$1\r\n1\r\n"
 
 

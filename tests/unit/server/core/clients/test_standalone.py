@@ -21,10 +21,16 @@ def test_every_node_serves_every_command(node_id: int) -> None:
         assert talk(other, "GET c") == [b"3"]
 
 
-def test_refusals_of_the_cluster_port_name_the_standalone_port() -> None:
+@pytest.mark.parametrize(
+    ("port", "hint"),
+    [
+        (6379, "; the standalone port 6379 has no such limit"),
+        (0, "; set standalone_port for a port without this limit"),
+    ],
+)
+def test_refusals_of_the_cluster_port_name_the_standalone_port(port: int, hint: str) -> None:
     """MOVED and the refusal of SELECT stay as in Redis, because clients depend on their whole text."""
-    cluster = three_nodes(standalone_port=6379)
-    hint = "; the standalone port 6379 has no such limit"
+    cluster = three_nodes(standalone_port=port)
     cross_slot = f"CROSSSLOT Keys in request don't hash to the same slot{hint}"
     for requests, error in (
         (["MGET a b"], cross_slot),
