@@ -16,9 +16,9 @@ for a message for longer than the *call timeout* of two heartbeat intervals:
   failed node therefore delays jobs once, however many consumers it has. The leader also forgets them after a
   gap in the report numbers, or three seconds without a report.
 * A follower that sees an element, but gets no call in time, pops without one.
-* A follower withdraws its consumers if it cannot forward their pops. It reports them again once it has caught
-  up with the leader, which it checks every second and after each leader change. If the leader keeps
-  forgetting them, the follower backs off, so that a node that stays slow rarely delays a job.
+* A follower withdraws its consumers if it cannot forward their pops, or if its disk is slow. It reports them
+  again once it has caught up with the leader, which it checks every second and after each leader change. If
+  the leader keeps forgetting them, the follower backs off, so that a node that stays slow rarely delays jobs.
 
 **A call follows the push's commit, and the follower acts on it only after applying the push.** A pop commits
 even if its client never gets the reply, so popping earlier could lose jobs. A client might give up while the

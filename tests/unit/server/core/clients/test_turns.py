@@ -409,3 +409,38 @@ def test_lost_messages_cost_no_job_and_leave_no_stand_in_behind(seed: int) -> No
         client.end()
     cluster.run_seconds(5)
     assert not any(node.executor.listeners.by_key for node in cluster.nodes.values())
+
+
+def run_writes(cluster: Cluster, seconds: int, slow: Node | None = None) -> None:
+    """Commit a write every 80 ms. The fsyncs of the `slow` node take that long."""
+    if slow:
+        slow.disk.is_slow = True
+    for step in range(12 * seconds):
+        cluster[1].ask("INCR busy")
+        cluster.run(80)
+        if slow:
+            slow.writer.finish()
+        if step % 12 == 0:
+            for node in cluster.nodes.values():
+                node.on_second()
+    cluster.settle()
+
+
+def test_a_follower_takes_no_turns_while_it_reports_a_slow_disk() -> None:
+    """Each of its turns would wait for its fsync, and delay the jobs behind it."""
+    cluster = three_nodes()
+    follower = cluster[2]
+    clients = queue_up(cluster, [2, 1, 3])
+    (alone,) = queue_up(cluster, [2], "BLPOP other 0")
+    run_writes(cluster, 8, follower)
+    assert follower.engine.health.is_disk_slow
+    assert hand_out(cluster[1], clients, 6) == [1, 2] * 3
+
+    cluster[1].ask("RPUSH other a")
+    run_writes(cluster, 1, follower)
+    assert alone.replies() == [[b"other", b"a"]]
+
+    follower.disk.is_slow = False
+    run_writes(cluster, 8)
+    assert not follower.engine.health.is_disk_slow
+    assert hand_out(cluster[1], clients, 6) == [0, 1, 2] * 2
