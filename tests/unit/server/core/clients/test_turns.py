@@ -178,6 +178,22 @@ def test_stream_consumers_with_a_backlog_need_one_write_per_job() -> None:
     assert cluster[1].group.applier.commands_count == commands_count + 1
 
 
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_backlog_needs_one_write_per_job_while_others_wait_for_another_stream(node_id: int) -> None:
+    cluster = three_nodes()
+    cluster[1].ask("XGROUP CREATE high g $ MKSTREAM", "XGROUP CREATE low g $ MKSTREAM", "XADD low 1 f v")
+    clients = queue_up(cluster, [2], "XREADGROUP GROUP g idle BLOCK 0 STREAMS high >")
+    worker = cluster[node_id].connect_standalone()
+    (refusal,) = worker.ask("XREADGROUP GROUP g busy BLOCK 0 STREAMS high low none > > >")
+    assert str(refusal).startswith("NOGROUP")
+    commands_count = cluster[1].group.applier.commands_count
+    (reply,) = worker.ask("XREADGROUP GROUP g busy COUNT 1 BLOCK 0 STREAMS high low > >")
+    assert reply == [[b"low", [[b"1-0", [b"f", b"v"]]]]]
+    assert cluster[1].group.applier.commands_count == commands_count + 1
+    cluster[1].ask("XADD high 1 f v")
+    assert served(clients) == [0]
+
+
 def test_a_consumer_that_finds_an_element_is_not_reported() -> None:
     cluster = three_nodes()
     cluster[1].ask("RPUSH q a")
