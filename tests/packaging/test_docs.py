@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.values import Choice, Derived, Integer, Number, Scope, Size
+from raftkv.engine.config.values import Choice, Derived, Integer, Number, Scope, Size, size_text
 from raftkv.server.core.commands.specs import read_docs
 from raftkv.server.core.config.sources import SETTINGS, Setting
 from raftkv.server.core.unsupported import REFUSED_COMMANDS, REFUSED_OPTIONS
@@ -91,10 +91,8 @@ def _wrapped(text: str, indent: str = "  ") -> str:
 
 def _shown(setting: Setting, value: object) -> str:
     """Return a value as a user would write it: sizes with the largest unit that fits."""
-    if isinstance(setting.kind, Size) and isinstance(value, int) and value:
-        for unit, size_bytes in (("gb", 1 << 30), ("mb", 1 << 20), ("kb", 1 << 10)):
-            if value % size_bytes == 0:
-                return f"{value // size_bytes}{unit}"
+    if isinstance(setting.kind, Size) and isinstance(value, int):
+        return size_text(value)
     return setting.kind.show(value)
 
 

@@ -109,13 +109,21 @@ class Integer(Kind):
         return self.check(int(text) if re.fullmatch(r"-?\d+", text) else text)
 
 
+def size_text(size_bytes: int) -> str:
+    """Return a size as a user would write it, with the largest unit that divides it, such as 256mb."""
+    for unit, unit_bytes in (("gb", 1 << 30), ("mb", 1 << 20), ("kb", 1 << 10)):
+        if size_bytes and size_bytes % unit_bytes == 0:
+            return f"{size_bytes // unit_bytes}{unit}"
+    return str(size_bytes)
+
+
 class Size(Integer):
     """A number of bytes from `first` to `last`, inclusive. Strings may have a unit (64mb, 1.5Gi)."""
 
     def __init__(self, first: int, last: int) -> None:
         super().__init__(first, last)
         example_mb = max(64, first >> 20)
-        self.allowed = f"a size from {first} to {last} bytes, such as {first} or {example_mb}mb"
+        self.allowed = f"a size from {size_text(first)} to {size_text(last)}, such as {example_mb}mb"
 
     def check(self, raw: object) -> Any:
         """Convert a number, or a string with a unit, to a size in bytes. Raises ValueError if invalid.

@@ -198,8 +198,9 @@ def test_unknown_key_names_its_source_and_the_closest_match() -> None:
         ("client_output_buffer_limit", "other 1mb 0 0", "'CLASS HARD SOFT SECONDS'"),
         ("maxmemory_clients", "10%", f"a size up to {1 << 40} bytes (only CONFIG SET accepts a percentage)"),
         ("maxclients", None, "an integer from 1 to 1000000"),
-        ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
-        ("log_tail_bytes", 1023, "a size from 1024 to "),
+        ("log_tail_bytes", "64 parsecs", "a size from 1kb to "),
+        ("log_tail_bytes", 1023, "a size from 1kb to "),
+        ("memory", 512, "a size from 256mb to 65536gb"),
         ("members", 3, "a comma-separated list of [ID=]HOST:PORT"),
         ("members", [3], "a comma-separated list of [ID=]HOST:PORT"),
     ],
@@ -421,7 +422,7 @@ def test_members_without_ids_get_the_same_ids_in_any_order() -> None:
 
 def test_conflicting_limits_are_rejected() -> None:
     """With a `proto_max_bulk_len` above 512 MB, an entry might be too large to be sent."""
-    assert "from 1048576 to 536870912 bytes" in refusal({"proto_max_bulk_len": "513mb"})
+    assert "from 1mb to 512mb" in refusal({"proto_max_bulk_len": "513mb"})
     assert "this node is too small" in refusal({"proto_max_bulk_len": "64mb", "memory": "1gb"})
     assert refusal({"heartbeat_interval_ms": 300}) == (
         "heartbeat_interval_ms: 300 must be at most half of election_timeout_ms (500)"
@@ -458,6 +459,10 @@ def test_toml_error_names_the_file_and_the_line() -> None:
     """The operator should not have to search for a syntax error."""
     with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: .*line 2"):
         read_toml(b"port = 1\nport = = 2\n", name="node.toml")
+    with pytest.raises(
+        ConfigError, match=r"cannot read a redis\.conf; write each setting as in maxmemory = "
+    ):
+        read_toml(b"maxmemory 1gb\nappendonly yes\n", name="redis.conf")
     with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: "):
         read_toml(b"\xff", name="node.toml")
 
