@@ -51,6 +51,7 @@ class Container:
     #: Path in the container -> path on this machine.
     volumes: Mapping[str, Path] = field(default_factory=dict)
     read_only: Mapping[str, Path] = field(default_factory=dict)
+    working_directory: str = "/"
 
 
 class Site:
@@ -106,4 +107,4 @@ class Site:
             words += ["--ro-bind", str(outside), inside]
         for variable, text in container.environment.items():
             words += ["--setenv", variable, text]
-        return [*words, "--remount-ro", "/", "--chdir", "/", *container.command]
+        return [*words, "--remount-ro", "/", "--chdir", container.working_directory, *container.command]

@@ -15,6 +15,7 @@ import select
 import shlex
 import shutil
 import socket
+import subprocess
 import sys
 import tomllib
 from collections import defaultdict
@@ -334,6 +335,42 @@ def test_image_serves_with_only_a_password(request: pytest.FixtureRequest, tmp_p
         assert wire.call("SET", "key", "value") == b"OK"
     assert site.run("node", image(["status"], {"RAFTKV_PASSWORD": PASSWORD})) == 0
     assert site.stop("node") == 0
+
+
+@pytest.mark.needs_tool("bwrap")
+@pytest.mark.needs_tool("tini")
+def test_image_runs_the_demo_of_the_guide(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """A published port reaches the container at its own address, and not at 127.0.0.1."""
+    if has_passed_in_namespaces(request, tmp_path):
+        return
+    (command,) = re.findall(
+        r"docker run --rm .*? raftkv up", (CHECKOUT / "docs/operate/docker.md").read_text(), re.S
+    )
+    site = Site(["demo"], tmp_path)
+    volumes = {"/data": directory_with(tmp_path / "data", {})}
+    image = partial(container_of_image, volumes=volumes, working_directory=instruction("WORKDIR"))
+    assert site.run("demo", image(["up"], {})) == 2, "it needs a password, unless protected mode is off"
+    site.start("demo", image(["up"], dict(re.findall(r"-e (\w+)=(\w+)", command))))
+    for port in (8001, 8002, 8003):
+        wait_until_ready(site, {"demo": port})
+    for count, port in enumerate((6379, 6380, 6381), 1):
+        with Wire(port, host=site.addresses["demo"]) as wire:
+            assert wire.call("INCR", "visits") == count
+    for first, last in re.findall(r"-p 127\.0\.0\.1:(\d+)-(\d+):\1-\2", command):
+        for port in range(int(first), int(last) + 1):
+            Wire(port, host=site.addresses["demo"]).close()
+    assert site.stop("demo") == 0
+
+
+def test_a_windows_checkout_has_working_scripts() -> None:
+    """Git for Windows converts line endings by default, and a shell cannot run a script with CRLF."""
+    for name in ("docker/entrypoint", "docker/healthcheck"):
+        git = ("git", "-C", CHECKOUT, "-c", "core.autocrlf=true")
+        converted = subprocess.run(
+            [*git, "cat-file", "--filters", f":{name}"], capture_output=True, check=True
+        )
+        assert b"\n" in converted.stdout
+        assert b"\r" not in converted.stdout
 
 
 @pytest.mark.needs_tool("bwrap")
