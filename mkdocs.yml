@@ -41,6 +41,7 @@ nav:
       - operate/rolling-upgrades.md
       - operate/backups.md
       - operate/disaster-recovery.md
+      - operate/regions.md
       - operate/shards.md
       - operate/import.md
       - operate/export.md
