@@ -105,14 +105,14 @@ class Selection:
 
     def restore_point_of(self, shard: int) -> RestorePoint:
         """Return the restore point for one shard. Raises NotRestorable if it is missing or ambiguous."""
-        group = self._group_of(shard)
+        group = self.group_of(shard)
         if self.target != RestoreTarget():
             return group.locate(self.target)
         if shard not in self._latest:
             raise NotRestorable(f"the cluster in {self.url} no longer has shard {shard}; specify --at")
         return self._latest[shard]
 
-    def _group_of(self, shard: int) -> ClusterArchive:
+    def group_of(self, shard: int) -> ClusterArchive:
         """Return the archived group for a shard. Raises NotRestorable if it is missing or ambiguous."""
         candidates = [each for each in self.groups if each.info.number == shard]
         if len(candidates) == 1:
@@ -140,10 +140,10 @@ class Selection:
     def _latest(self) -> dict[int, RestorePoint]:
         """The restore points, by shard number, for the latest time that every shard's backup covers."""
         archived = {each.info.number for each in self._all_groups}
-        first = self._group_of(min(each.info.number for each in self.groups)).info
+        first = self.group_of(min(each.info.number for each in self.groups)).info
         # Skip removed shards, whose backups remain but no longer advance.
         numbers = sorted(archived & {first.number, *first.shards})
-        ends = {number: self._group_of(number).locate(RestoreTarget()) for number in numbers}
+        ends = {number: self.group_of(number).locate(RestoreTarget()) for number in numbers}
         common = RestoreTarget(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
         try:
             return {

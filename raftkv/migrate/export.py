@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,7 +24,8 @@ from raftkv.backup.restore import StoredSlots, describe, read_slots, restored_st
 from raftkv.backup.selection import Selection
 from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import sync_directory
-from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader, write_rdb
+from raftkv.server.core.keyspace.ownership import SlotRanges
+from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, KeyFilter, Loader, write_rdb
 
 
 def export_cluster(
@@ -55,12 +55,16 @@ def export_backup(
 
 @contextlib.contextmanager
 def temporary_export(
-    selection: Selection, pattern: re.Pattern[bytes] | None, directory: Path, reporter: Reporter = SILENT
+    selection: Selection,
+    selects: KeyFilter | None,
+    directory: Path,
+    reporter: Reporter = SILENT,
+    shard: int | None = None,
 ) -> Iterator[Path]:
     """Export the selected backup to a temporary RDB file in `directory`, and yield the file's path.
 
-    If `pattern` is given, only matching keys are exported. The output is deterministic, so an interrupted
-    import can resume from a new export. Failures raise AdminError, StorageFailure or OSError.
+    `selects` and `shard` limit the keys, if given. The output is deterministic, so an interrupted import can
+    resume from a new export. Failures raise AdminError, StorageFailure or OSError.
     """
     become_owner(directory)
     with contextlib.ExitStack() as stack:
@@ -69,16 +73,22 @@ def temporary_export(
             stack.callback(directory.rmdir)
         path = Path(stack.enter_context(TemporaryDirectory(".part", "raftkv-", directory)), "keys.rdb")
         # Unlike the Redis format, the Valkey format can represent every hash field expiry time.
-        _convert(selection, path, "valkey", pattern, reporter)
+        _convert(selection, path, "valkey", selects, reporter, shard)
         yield path
 
 
 def _convert(
-    selection: Selection, path: Path, loader: Loader, pattern: re.Pattern[bytes] | None, reporter: Reporter
+    selection: Selection,
+    path: Path,
+    loader: Loader,
+    selects: KeyFilter | None,
+    reporter: Reporter,
+    shard: int | None = None,
 ) -> ExportProgress:
     """Write the selected backup's keys to the RDB file `path`, and return the totals.
 
-    Each shard is first restored into a temporary directory next to the file. `pattern` filters the keys.
+    Each shard is first restored into a temporary directory next to the file. With `shard`, only that one
+    is. `selects` filters the keys.
     """
     state_paths = {}
     with contextlib.ExitStack() as stack, open(path, "xb") as file:
@@ -93,9 +103,14 @@ def _convert(
             file.write(chunk)
             reporter.progress("exporting", progress.written_count, progress.total_count, unit="keys")
 
-        states = {state_paths[number]: slots for number, slots in visit_shards(selection, restore).items()}
+        states: dict[Path, SlotRanges | None]
+        if shard is None:
+            states = {state_paths[each]: slots for each, slots in visit_shards(selection, restore).items()}
+        else:
+            restore(shard)
+            states = {state_paths[shard]: None}
         try:
-            return write_rdb(states, loader, on_chunk, pattern=pattern)
+            return write_rdb(states, loader, on_chunk, selects=selects)
         except ExportRefused as refusal:
             raise AdminError(str(refusal)) from None
 

@@ -23,15 +23,15 @@ from tests.packaging.examples import (
 )
 from tests.support.waiting import wait_until
 
-#: Readers replace this with the option from their own backup list.
+#: Readers replace this with the option from their own history.
 SHOWN_OPTION = "--at 1155"
 
 
-def wait_for_listed(shell: Shell, pattern: str) -> str:
-    """Wait until the archive's list has a match, and return that match."""
+def wait_for_output(shell: Shell, command: str, pattern: str) -> str:
+    """Wait until the output of `raftkv backup COMMAND` has a match, and return that match."""
 
     def matches() -> list[str]:
-        return re.findall(pattern, shell.attempt("raftkv", "backup", "list", "backups").stdout)
+        return re.findall(pattern, shell.attempt("raftkv", "backup", *command.split()).stdout)
 
     return wait_until(matches, f"{pattern} is listed", interval_seconds=1)[0]
 
@@ -43,10 +43,11 @@ def test_deleted_keys_and_a_lost_cluster_are_restored(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         shell = Shell(stack.enter_context(running_cluster(tmp_path)), tmp_path, stack)
         agent = shell.start(follow.code)
-        wait_for_listed(shell, "restorable")
+        wait_for_output(shell, "list backups", "restorable")
         shell.check(verify)
         shell.check(mistake)
-        option = wait_for_listed(shell, r"--at \d+")
+        wait_for_output(shell, "history backups user:2", "Hopper")
+        option = wait_for_output(shell, "history backups user:1", r"--at \d+")
         for block in bring_back:
             shell.check(replace(block, code=block.code.replace(SHOWN_OPTION, option)))
         agent.terminate()

@@ -13,7 +13,6 @@ another, so a file may select database 0 several times.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -59,6 +58,8 @@ class ExportProgress:
     has_library_conflict: bool = False
 
 
+#: Returns True for the keys to export, given their database and name.
+KeyFilter = Callable[[int, bytes], bool]
 #: A callback that gets the next bytes of the RDB file, and the progress. It may raise OSError.
 OnChunk = Callable[[bytes, ExportProgress], None]
 
@@ -69,13 +70,13 @@ def write_rdb(
     on_chunk: OnChunk,
     *,
     has_keys: bool = True,
-    pattern: re.Pattern[bytes] | None = None,
+    selects: KeyFilter | None = None,
 ) -> ExportProgress:
     """Export RocksDB checkpoints as one RDB file, passed to `on_chunk` in chunks. Return the key counts.
 
     `states` maps each shard's checkpoint directory to the slots to export, or to None for the slots that the
     shard serves. `loader` is the kind of server that will load the file. The file contains the function
-    libraries and, with `has_keys`, the keys. With `pattern`, only fully matching keys are written. Creates a
+    libraries and, with `has_keys`, the keys. If given, `selects` filters the keys. Creates a
     temporary directory inside each checkpoint.
 
     Raises ExportRefused, possibly after some chunks, if `loader` is "both" and Redis and Valkey versions
@@ -112,7 +113,7 @@ def write_rdb(
                 writer.put((b"VALKEY%03d" if version == VALKEY_9 else b"REDIS%04d") % version)
                 dump_libraries(keyspace, writer)
             if has_keys:
-                writer.write_databases(slots, pattern, has_sizes=pos == 0)
+                writer.write_databases(slots, selects, has_sizes=pos == 0)
             writer.flush()
     emit(Opcode.END.to_bytes())
     on_chunk(checksum, progress)
@@ -152,9 +153,9 @@ class _ShardWriter(PayloadWriter):
         self._key = b""
 
     def write_databases(
-        self, slots: SlotRanges | None, pattern: re.Pattern[bytes] | None, *, has_sizes: bool
+        self, slots: SlotRanges | None, selects: KeyFilter | None, *, has_sizes: bool
     ) -> None:
-        """Write the keys of all databases, limited to the hash `slots` and to names that match `pattern`.
+        """Write the keys of all databases, limited to the hash `slots` and to those that `selects` accepts.
 
         `slots` defaults to all slots that the shard serves. With `has_sizes`, each database starts with its
         key counts so that the loading server can preallocate memory.
@@ -168,9 +169,9 @@ class _ShardWriter(PayloadWriter):
             if has_sizes:
                 self.put(Opcode.DB_SIZES.to_bytes())
                 self.lengths(count.keys, count.expiring)
-            self._write_keys(db, slots, pattern)
+            self._write_keys(db, slots, selects)
 
-    def _write_keys(self, db: int, slots: SlotRanges, pattern: re.Pattern[bytes] | None) -> None:
+    def _write_keys(self, db: int, slots: SlotRanges, selects: KeyFilter | None) -> None:
         keyspace = self._keyspace
         keyspace.db = db
         rows = keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db)))
@@ -178,7 +179,7 @@ class _ShardWriter(PayloadWriter):
             rows = Ownership(slots, keyspace.database_map.of(0)).visible(rows)
         for row_key, row in rows:
             self._key = layout.key_of(row_key)
-            if pattern is not None and not pattern.fullmatch(self._key):
+            if selects is not None and not selects(db, self._key):
                 self._progress.total_count -= 1
                 if self._progress.total_count % _SKIPPED_PER_REPORT == 0:
                     self.flush()

@@ -25,11 +25,13 @@ CLUSTER_ID = "ab" * 16
 class ArchivedGroup:
     """An archived group that starts with an empty snapshot at entry 1, and has one segment per entry."""
 
-    def __init__(self, cluster_archive: ClusterArchive, store: KvStore, scratch: Path, time_ms: int) -> None:
+    def __init__(
+        self, cluster_archive: ClusterArchive, store: KvStore, scratch: Path, time_ms: int, reverts_count: int
+    ) -> None:
         self.cluster_archive = cluster_archive
         self.store = store
         self._scratch = scratch
-        self._timeline = cluster_archive.new_timeline()
+        self.timeline = cluster_archive.new_timeline(reverts_count)
         self.position = Position(1, 1, time_ms)
         store.write({}, [], AppliedState(1, 1, time_ms, MEMBERSHIP))
         self.replica = Replica(store)
@@ -37,7 +39,7 @@ class ArchivedGroup:
 
     def add_snapshot(self) -> None:
         snapshot = make_snapshot(self.store, self._scratch)
-        self.cluster_archive.add_snapshot(self._timeline, snapshot.manifest, snapshot.read, node_id=1)
+        self.cluster_archive.add_snapshot(self.timeline, snapshot.manifest, snapshot.read, node_id=1)
 
     def write(self, *requests: str, time_ms: int = 0, db: int = 0) -> None:
         """Run commands as one entry, by default 10 ms after the last one."""
@@ -48,14 +50,16 @@ class ArchivedGroup:
 
     def add_entry(self, kind: EntryKind, payload: bytes) -> None:
         """Archive an entry without applying it."""
-        entry = Entry(term=1, index=self.position.index + 1, kind=kind, payload=payload)
-        self.position = self.cluster_archive.add_entries(self._timeline, self.position, [entry])
+        self.last_entry = entry = Entry(term=1, index=self.position.index + 1, kind=kind, payload=payload)
+        self.position = self.cluster_archive.add_entries(self.timeline, self.position, [entry])
 
 
 @contextmanager
-def archived_group(cluster_archive: ClusterArchive, time_ms: int = 10) -> Iterator[ArchivedGroup]:
+def archived_group(
+    cluster_archive: ClusterArchive, time_ms: int = 10, reverts_count: int = 0
+) -> Iterator[ArchivedGroup]:
     with TemporaryDirectory() as scratch, closing(KvStore(Path(scratch, "state"), create=True)) as store:
-        yield ArchivedGroup(cluster_archive, store, Path(scratch, "snapshots"), time_ms)
+        yield ArchivedGroup(cluster_archive, store, Path(scratch, "snapshots"), time_ms, reverts_count)
 
 
 def small_archive(path: Path) -> RestorePoint:

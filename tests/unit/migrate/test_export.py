@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -88,7 +87,9 @@ def test_an_existing_file_is_not_overwritten(tmp_path: Path) -> None:
 
 
 def test_a_pattern_must_match_the_whole_key(tmp_path: Path) -> None:
-    with temporary_export(archived(tmp_path, "MSET a 1 ab 2 b 3"), re.compile(b"a"), tmp_path) as path:
+    with temporary_export(
+        archived(tmp_path, "MSET a 1 ab 2 b 3"), lambda _db, key: key == b"a", tmp_path
+    ) as path:
         assert loaded(path.read_bytes()).read(b"MGET", b"a", b"ab", b"b") == [b"1", None, None]
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv.server.core.clients.pubsub import PushBuffer
 from raftkv.server.core.command_table import READ, SCRIPT, WRITE, CommandSpec, keys_of
 from raftkv.server.core.executor.script_calls import ScriptCall
-from raftkv.server.core.resp.replies import RESP3, Encoded, encode
+from raftkv.server.core.resp.replies import RESP3, Encoded, cli_quoted, encode
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.subscriptions import INVALIDATIONS
 from raftkv.server.core.session.tracking import Tracker
@@ -23,11 +23,6 @@ _UNREAD_BYTES_MAX: Final = 8 << 20
 #: Maximum argument bytes that MONITOR shows per batch or transaction, counting `_ARG_BYTES` extra for each.
 _SHOWN_BYTES_MAX: Final = 512 << 10
 _ARG_BYTES: Final = 8
-_NAMED_ESCAPES: Final = {byte: f"\\{name}" for byte, name in zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True)}
-#: How MONITOR shows each byte.
-_ESCAPES: Final = tuple(
-    _NAMED_ESCAPES.get(byte, chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}") for byte in range(256)
-)
 
 
 def _push(push_buffer: PushBuffer, data: bytes) -> None:
@@ -118,7 +113,7 @@ def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: R
         available_bytes = _SHOWN_BYTES_MAX // len(requests)
         for position, arg in enumerate(args):
             shown = b"(redacted)" if position and spec.has_secrets else arg
-            words.append(_quoted(shown[: max(available_bytes, 0)]))
+            words.append(cli_quoted(shown[: max(available_bytes, 0)]))
             if len(shown) > available_bytes:
                 words.append('"(truncated)"')
                 break
@@ -133,12 +128,9 @@ def show_script_calls(
     """Send all monitors a line for each command that a script called."""
     seconds, us = divmod(now_us(), 1_000_000)
     _show(
-        monitors, [f"+{seconds}.{us:06} [{db} lua] {' '.join(map(_quoted, args))}\r\n" for db, args in calls]
+        monitors,
+        [f"+{seconds}.{us:06} [{db} lua] {' '.join(map(cli_quoted, args))}\r\n" for db, args in calls],
     )
-
-
-def _quoted(arg: bytes) -> str:
-    return f'"{arg.decode("latin-1").translate(_ESCAPES)}"'
 
 
 def _show(monitors: dict[int, PushBuffer], lines: list[str]) -> None:

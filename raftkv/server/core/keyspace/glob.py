@@ -50,16 +50,16 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(glob_expression(pattern), re.DOTALL)
 
 
-def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
+def glob_expression(pattern: bytes, stop: bytes = b"", bytes_max: int = GLOB_BYTES_MAX) -> bytes:
     """Translate a glob `pattern` into regular expression source.
 
     By default, the result must be compiled with re.DOTALL. If `*` must not match newlines, pass a newline as
     `stop` and compile without that flag.
 
-    Raises CommandError if the pattern is too long.
+    Raises CommandError if the pattern is longer than `bytes_max`.
     """
-    if len(pattern) > GLOB_BYTES_MAX:
-        raise CommandError(Error(f"ERR pattern is longer than {GLOB_BYTES_MAX} bytes"))
+    if len(pattern) > bytes_max:
+        raise CommandError(Error(f"ERR pattern is longer than {bytes_max} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
         return b".+"  # in Redis, several stars need at least one byte, unlike a single star
     expression, *others = _chunks_of(pattern)

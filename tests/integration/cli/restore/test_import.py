@@ -53,6 +53,16 @@ def test_matching_keys_come_back_and_newer_ones_can_stay(node: NodeProcess, tmp_
     assert os.listdir(tmp_path) == ["archive"]
 
 
+def test_one_database_can_be_restored_alone(node: NodeProcess, tmp_path: Path) -> None:
+    with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
+        group.write("SET key zero")
+        group.write("SET key three", db=3)
+        group.write("SWAPDB 0 3")
+    assert merge(node, tmp_path, "--db", "0") == "imported 1 keys from archive --at 4 --db 0\n"
+    with Wire(node.standalone_port) as wire:
+        assert (wire.call("GET", "key"), wire.call("SELECT", 3), wire.call("DBSIZE")) == (b"three", b"OK", 0)
+
+
 def test_key_that_has_expired_since_replaces_nothing(node: NodeProcess, tmp_path: Path) -> None:
     with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
         group.write("SET session old EX 5", "RPUSH list old", "EXPIRE list 5", "SET other old")
