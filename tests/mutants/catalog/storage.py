@@ -98,7 +98,7 @@ MUTANTS = (
     ),
     Mutant(
         "a_restart_forgets_the_tables_with_large_rows",
-        edited(PartWriter.__init__, "self.tables.add(prefix[-1])", "pass"),
+        edited(PartWriter.__init__, "self.prefixes.add(prefix[-1])", "pass"),
         killed_by=f"{_STATE_PARTS}::test_a_write_leaves_no_stale_part[True-deleted]",
     ),
     Mutant(

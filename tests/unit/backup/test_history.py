@@ -69,7 +69,7 @@ def test_changes_are_listed_oldest_first_with_the_command_that_undoes_the_last(
         '4  db 0  "user:4"  string written',
         '5  db 0  "user:1"  set to "oops"',
         "gap: changes after entry 5 are not in the recovery window",
-        'to restore the previous value of "user:1", add your cluster\'s --node to:',
+        'to restore the previous value of "user:1", run this with your cluster\'s --node:',
         "raftkv import archive --at 4 --merge --db 0 --match user:1",
     ]
     assert history("nothing") == ["no changes found"]
@@ -124,13 +124,13 @@ def test_any_name_is_safe_for_the_terminal_and_selects_only_its_key(
 @pytest.mark.parametrize(
     ("earlier", "advice"),
     [
-        (["SET other 1"], "no import helps: the last key did not exist before its last change"),
-        (["SET k 1", "DEL k"], "no import helps: the last key did not exist before its last change"),
+        (["SET other 1"], "no import can undo this: the last key did not exist before its last change"),
+        (["SET k 1", "DEL k"], "no import can undo this: the last key did not exist before its last change"),
         (
             ["SET k 1", MANY_KEYS, "FLUSHDB"],
-            "no import helps: the last key did not exist before its last change",
+            "no import can undo this: the last key did not exist before its last change",
         ),
-        (["SET k 1 EX 1000"], "no import helps: the previous value of the last key has expired"),
+        (["SET k 1 EX 1000"], "no import can undo this: the previous value of the last key has expired"),
         ([f"SET k 1 PXAT {LATE_MS}"], "raftkv import archive --at 2 --merge --db 0 --match k"),
         ([f"SET k {'x' * 600}", "SETRANGE k 0 y"], "raftkv import archive --at 3 --merge --db 0 --match k"),
     ],
@@ -154,7 +154,7 @@ def test_a_large_flush_is_the_last_change_of_a_key_in_its_database(
     group.write("FLUSHDB", db=1)
     assert history("k")[1:] == [
         "4  db 1  *  flushed",
-        "no import helps: the last key did not exist before its last change",
+        "no import can undo this: the last key did not exist before its last change",
     ]
     group.write("FLUSHALL")
     *_, flush, _, command = history("k")
@@ -181,7 +181,7 @@ def test_databases_have_the_numbers_that_clients_used(
     group.write("SWAPDB 0 1")
     assert history("k")[1:] == [
         "3  db 0,1  *  swapped",
-        "no import helps: the last change was a SWAPDB, which another SWAPDB undoes",
+        "no import can undo this: the last change was a SWAPDB, which another SWAPDB undoes",
     ]
     if has_snapshot:
         group.add_snapshot()
@@ -190,7 +190,7 @@ def test_databases_have_the_numbers_that_clients_used(
     assert history("k", since="4") == [
         '4  db 0  "k"  set to "new"',
         "5  db 5,6  *  swapped",
-        'to restore the previous value of "k", add your cluster\'s --node to:',
+        'to restore the previous value of "k", run this with your cluster\'s --node:',
         "raftkv import archive --at 3 --merge --db 0 --match k",
     ]
     group.write("FLUSHALL", "SET k last")
@@ -290,7 +290,7 @@ def test_a_rollback_is_named_and_its_restore_point_is_a_time(group: ArchivedGrou
         "gap: the cluster was rolled back after entry 5, and resumed after entry 1",
         '2  db 0  "k"  set to "x"',
         '3  db 0  "k"  set to "y"',
-        'to restore the previous value of "k", add your cluster\'s --node to:',
+        'to restore the previous value of "k", run this with your cluster\'s --node:',
         "raftkv import archive --at --merge --db 0 --match k".replace("--at", f"--at {format_time(1010)}"),
     ]
 

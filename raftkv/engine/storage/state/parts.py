@@ -1,9 +1,9 @@
-"""Stores the state's large rows in parts of `rocks.PART_BYTES`. The numbers are sizes in bytes:
+"""Stores the state's large rows in parts of `rocks.PART_BYTES`.
 
-    key                                           content
-    row key                                       part 0
-    00 fe | row key                               number 4 of the last part
-    00 ff | escaped row key | 00 00 | number 4    part 1 and up
+    key                                                content
+    row key                                            part 0
+    00 fe | row key                                    the last part's number (4 bytes)
+    00 ff | escaped row key | 00 00 | number (4 bytes) parts 1 and up
 
 A full part is always followed by another, so the last part is shorter and may be empty. A small row is thus
 its own last part, and needs no marker. Readers do not use the number of the last part. It lets a write delete
@@ -69,21 +69,21 @@ class PartWriter:
     """Adds the parts of large rows, and their deletions, to the write batches of one state database."""
 
     def __init__(self, database: Rdict) -> None:
-        """Find the tables that have large rows. Raises rocksdict exceptions."""
+        """Find the one-byte key prefixes that have large rows. Raises rocksdict exceptions."""
         self._database = database
-        #: The first bytes of all large rows' keys. Small writes to other tables can bypass this class.
-        self.tables: set[int] = set()
+        #: The first bytes of all large rows' keys. Small writes under other prefixes can bypass this class.
+        self.prefixes: set[int] = set()
         #: The number of tombstones that were added since `take_tombstones_count`.
         self._tombstones_count = 0
         first = LAST_NUMBERS_FIRST
         while found := next(rows_between(database, first, PARTS_FIRST), None):
             prefix = found[0][: len(LAST_NUMBERS_FIRST) + 1]
-            self.tables.add(prefix[-1])
+            self.prefixes.add(prefix[-1])
             first = (int.from_bytes(prefix) + 1).to_bytes(len(prefix))
 
     def delete_range(self, batch: WriteBatch, first: bytes, end: bytes) -> None:
         """Delete the later parts of the rows in [first, end)."""
-        if any(first[:1] <= bytes((table,)) < end for table in self.tables):  # range tombstones slow reads
+        if any(first[:1] <= bytes((each,)) < end for each in self.prefixes):  # range tombstones slow reads
             batch.delete_range(LAST_NUMBERS_FIRST + first, LAST_NUMBERS_FIRST + end)
             batch.delete_range(PARTS_FIRST + _escaped(first), PARTS_FIRST + _escaped(end))
 
@@ -103,7 +103,7 @@ class PartWriter:
                 batch.delete(number_key)
                 self._tombstones_count += 1
             return row
-        self.tables.add(row_key[0])
+        self.prefixes.add(row_key[0])
         batch.put(number_key, last_number.to_bytes(4))
         parts = split_row(row)
         first_part = next(parts)
