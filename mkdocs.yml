@@ -58,6 +58,7 @@ nav:
       - reference/later-releases.md
       - reference/configuration.md
       - reference/limits.md
+      - reference/consistency.md
       - reference/resources.md
       - reference/access-control.md
       - reference/metrics.md

@@ -43,7 +43,7 @@ SECTIONS = {
 NOTES = {
     "Raft timing": (
         "You can change these settings with a rolling restart. While they differ between nodes, the leader"
-        " adapts its heartbeats and\n[lease](../use/guarantees.md#leases-and-clock-drift) to the"
+        " adapts its heartbeats and\n[lease](consistency.md#leases-and-clock-drift) to the"
         " shortest timeout, but failover time may be determined by the longest."
     )
 }

@@ -1,6 +1,6 @@
 """A cache in front of redis-py, built on CLIENT TRACKING. Its hits are checked like all other reads.
 
-docs/use/guarantees.md explains why a hit needs a barrier.
+docs/reference/consistency.md explains why a hit needs a barrier.
 """
 
 from __future__ import annotations

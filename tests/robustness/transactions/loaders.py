@@ -2,7 +2,7 @@
 
 A load is the pipeline of one connection. It appends 0, 1, 2, ... to a list of its own. However the connection
 ends, the list must be a prefix of these numbers that includes all acknowledged ones. Only an error excuses a
-gap (docs/use/guarantees.md).
+gap (docs/reference/consistency.md).
 """
 
 from __future__ import annotations

@@ -185,7 +185,7 @@ def lose_the_leader(cluster: Cluster, clients: list[Client]) -> None:
 
 
 def test_writes_accepted_by_a_failed_leader_run_once_at_the_next() -> None:
-    """docs/use/guarantees.md: the clients only notice a pause."""
+    """docs/reference/consistency.md: the clients only notice a pause."""
     cluster = three_nodes()
     clients = [cluster[node_id].connect_standalone() for node_id in (2, 3, 2, 3)]
     lose_the_leader(cluster, clients)
