@@ -32,7 +32,7 @@ from pathlib import Path
 from benchmarks import builds, many_keys, plots, report, scaling
 from benchmarks.cloud import devices, machines
 from benchmarks.durability import NotDurable
-from benchmarks.machine import describe_setup, version_of
+from benchmarks.machine import describe_setup, outdated_peer, peer_versions
 from benchmarks.results import Results
 from benchmarks.session import Factory, Plan, Session
 from benchmarks.systems.etcd import Etcd
@@ -188,8 +188,7 @@ def _factories(arguments: argparse.Namespace, selected: Mapping[str, builds.Buil
 
 
 def _setup(directory: Path | None, compared: Mapping[str, builds.Build]) -> str:
-    versions = {Redis.name: version_of("redis-server"), Etcd.name: version_of("etcd")}
-    software = [f"{name} {version}" for name, version in versions.items() if version]
+    software = [f"{name} {version}" for name, version in peer_versions().items() if version]
     kinds = [f"`{name}` is {build.kind} and runs on {build.python}." for name, build in compared.items()]
     return " ".join([describe_setup(directory, *software), *kinds])
 
@@ -245,6 +244,10 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         parser.error("--rounds, --seconds and --rate must be positive, and --starts between 1 and --rounds")
     if arguments.publish and arguments.seconds < _PUBLISHED_SECONDS_MIN:
         parser.error(f"--publish requires runs of at least {_PUBLISHED_SECONDS_MIN:.0f} seconds")
+    has_peers = not sections or sections - {"keys", scaling.SECTION}
+    peers = sorted({Etcd.name if each == "etcd" else Redis.name for each in arguments.against})
+    if arguments.publish and has_peers and (reason := outdated_peer(*peers)):
+        parser.error(reason)
     if not arguments.section and not arguments.workload:
         if arguments.compare:
             arguments.workload = _COMPARED

@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
 
 from tests.support.cluster import CHECKOUT
+
+#: Results are published only against these versions or later. etcd 3.4 reads five times as slowly.
+_PUBLISHED_VERSIONS_MIN = {"Redis": (8, 8), "etcd": (3, 5)}
 
 
 def describe_setup(directory: Path | None, *software: str) -> str:
@@ -40,6 +44,29 @@ def version_of(program: str) -> str:
     """Return the version of a program, or "" if it is not installed."""
     found = re.search(r"\d+\.\d+\.\d+", _output(program, "--version"))
     return found[0] if found else ""
+
+
+def redis_program() -> str:
+    """Return the Redis to compare with. `.ci/run` installs two, because the compatibility tests need 7.2."""
+    return "redis-server-8.8" if shutil.which("redis-server-8.8") else "redis-server"
+
+
+def peer_versions() -> dict[str, str]:
+    """Return the installed version of Redis and of etcd, or "" for one that is missing."""
+    return {"Redis": version_of(redis_program()), "etcd": version_of("etcd")}
+
+
+def outdated_peer(*names: str) -> str:
+    """Return why results against the peers `names`, "Redis" or "etcd", must not be published, or ""."""
+    versions = peer_versions()
+    for name in names:
+        major, minor = _PUBLISHED_VERSIONS_MIN[name]
+        if [int(number) for number in re.findall(r"\d+", versions[name])] < [major, minor]:
+            return (
+                f"--publish requires {name} {major}.{minor} or later, but found {versions[name] or 'none'};"
+                " see 'Running the benchmarks' in docs/internals/performance.md"
+            )
+    return ""
 
 
 def _cpu_name() -> str:

@@ -143,8 +143,11 @@ def _shortened(summaries: Sequence[str], heading: str) -> str:
                 rows.append([row[0], *(cells.get(system, EMPTY) for system in systems)])
     text = table(rows).replace(" / ", "/")
     notes = [_BUSY_NOTE] if "†" in text else []
-    provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", summaries[0].replace("\n", " "))
-    return "\n\n".join([text, *notes, paragraph(" ".join(provenance))])
+    setup = summaries[0].replace("\n", " ")
+    provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", setup)
+    if peers := re.findall(r"(?:Redis|etcd) \d+\.\d+\.\d+", setup):
+        provenance.append(f"{', '.join(peers)}.")
+    return "\n\n".join([text, *notes, " ".join(provenance)])
 
 
 def _is_latency_workload(workload: Workload) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from benchmarks.durability import NotDurable
 from benchmarks.load import Connection, Request, RespClient, RespConnection, read
-from benchmarks.machine import version_of
+from benchmarks.machine import redis_program, version_of
 from benchmarks.systems.server_process import ServerProcess, require
 from benchmarks.systems.system import Deployment, Member, resp_writer
 from benchmarks.workload import READS, Command, LoadFailed, Unsupported, Workload
@@ -36,7 +36,7 @@ class Redis:
 
     def __init__(self, deployment: Deployment, *, appendfsync: str = "always") -> None:
         """Configure the servers without starting them. Raises Unsupported if Redis is not installed."""
-        require("redis-server", package="redis-server")
+        require(redis_program(), package="redis-server")
         self._servers: list[RedisMember] = []
         master, *replicas = free_ports(3)
         for machine, port in enumerate((master, *replicas)):
@@ -51,7 +51,7 @@ class Redis:
             options += ["--protected-mode", "no"]
             if port != master:
                 options += ["--replicaof", f"{deployment.peer_host} {master}"]
-            command = ["redis-server", *map(str, options)]
+            command = [redis_program(), *map(str, options)]
             log = deployment.directory / f"redis-{machine}.log"
             self._servers.append(RedisMember(command, port=port, log=log, machine=machine))
 
@@ -145,7 +145,7 @@ class WaitingRedis(Redis):
     def __init__(self, deployment: Deployment) -> None:
         """Configure the servers. Raises Unsupported unless Redis 7.2 or later is installed."""
         super().__init__(deployment)
-        version = version_of("redis-server")
+        version = version_of(redis_program())
         if [int(number) for number in re.findall(r"\d+", version)] < [7, 2]:
             raise Unsupported(f"WAITAOF requires Redis 7.2, but {version} is installed.")
 

@@ -101,7 +101,7 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
     runs.append(run_of("raftkv", "set-100k", 100, cores=1))
     page = tmp_path / "page.md"
     page.write_text("<!-- benchmarks: applications-short -->\n<!-- end -->")
-    setup = "Measured at commit 0123abcd on 1.5 cores. Details."
+    setup = "Measured at commit 0123abcd on 1.5 cores. Details, Redis 8.8.0, etcd 3.5.30."
     report.publish(report.parts_of(Results(systems, setup, runs=runs)), [page])
     assert page.read_text().splitlines()[2:-2] == [
         "| Loopback | raftkv compiled | raftkv |",
@@ -112,7 +112,7 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
         "",
         "† The clients used most of a core or more, and may have been the bottleneck.",
         "",
-        "Measured on 1.5 cores.",
+        "Measured on 1.5 cores. Redis 8.8.0, etcd 3.5.30.",
     ]
 
 

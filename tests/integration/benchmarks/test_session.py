@@ -88,6 +88,31 @@ def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pyte
     assert all(f"{name} is missing" in " ".join(text.split()) for name in ("redis-server", "etcd", "BullMQ"))
 
 
+@pytest.mark.parametrize(
+    ("redis", "etcd", "refusal"),
+    [
+        ("7.2.11", "3.5.30", "requires Redis 8.8 or later, but found 7.2.11"),
+        ("8.10.0", "3.4.23", "requires etcd 3.5 or later, but found 3.4.23"),
+        ("8.8.0", "", "requires etcd 3.5 or later, but found none"),
+    ],
+)
+def test_results_against_an_old_peer_are_not_published(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    redis: str,
+    etcd: str,
+    refusal: str,
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for program, version in {"redis-server": redis, "etcd": etcd}.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\necho {version}\n")
+        (tmp_path / program).chmod(0o755)
+    with pytest.raises(SystemExit):
+        main(["--publish"])
+    assert refusal in capsys.readouterr().err
+
+
 @pytest.mark.release
 def test_shards_are_measured_with_and_without_a_limit(tmp_path: Path) -> None:
     results = results_of(tmp_path, "--section shards")

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from dataclasses import replace
 from pathlib import Path
 
+from benchmarks.machine import redis_program
 from tests.compat.apps.application import SENTINEL_NAME
 from tests.compat.apps.failover.network import PRE_STOP_SECONDS, Service
 from tests.compat.apps.servers import HOSTS
@@ -179,7 +180,7 @@ class RedisWithSentinel(Deployment):
         self.start(host)
 
     def _run(self, host: int, *arguments: str) -> None:
-        command = [*self.hosts[host].entry, "redis-server", *arguments]
+        command = [*self.hosts[host].entry, redis_program(), *arguments]
         self._processes[host].append(subprocess.Popen(command, cwd=self._directories[host]))
 
     def _configure_replica(self, host: int, master: int) -> None:
