@@ -160,7 +160,20 @@ def test_a_large_flush_is_the_last_change_of_a_key_in_its_database(
     *_, flush, _, command = history("k")
     assert flush == "5  db all  *  flushed"
     assert command == "raftkv import archive --at 4 --merge --db 0 --match k"
-    assert history("k*", since="3")[-1] == "raftkv import archive --at 4 --merge --keep-existing --match 'k*'"
+    assert history("k*", since="3")[-1].startswith("no key is listed; to undo a flush, see")
+    group.write("FLUSHALL")
+    group.write("SWAPDB 5 6")
+    assert history("k")[-1] == command
+
+
+def test_a_small_flush_does_not_count_for_other_databases_in_its_entry(
+    group: ArchivedGroup, history: History
+) -> None:
+    group.write("MSET k good other 1")
+    group.write("SET k oops")
+    group.write("SET a 1", db=2)
+    group.write("FLUSHDB", "MSET b 1 c 1", "MOVE c 0", db=2)
+    assert history("k")[-1] == "raftkv import archive --at 2 --merge --db 0 --match k"
 
 
 def test_a_small_flush_also_lists_its_keys(group: ArchivedGroup, history: History) -> None:
@@ -169,7 +182,7 @@ def test_a_small_flush_also_lists_its_keys(group: ArchivedGroup, history: Histor
     assert sorted(history("?", since="3")[:3]) == [
         '3  db 2  "a"  deleted',
         '3  db 2  "b"  set to "3"',
-        "3  db 2  *  flushed",
+        "3  db ?  *  flushed",
     ]
 
 
@@ -181,7 +194,7 @@ def test_databases_have_the_numbers_that_clients_used(
     group.write("SWAPDB 0 1")
     assert history("k")[1:] == [
         "3  db 0,1  *  swapped",
-        "no import can undo this: the last change was a SWAPDB, which another SWAPDB undoes",
+        "no import can undo this: SWAPDB has moved the last key; another SWAPDB moves it back",
     ]
     if has_snapshot:
         group.add_snapshot()
@@ -293,6 +306,18 @@ def test_a_rollback_is_named_and_its_restore_point_is_a_time(group: ArchivedGrou
         'to restore the previous value of "k", run this with your cluster\'s --node:',
         "raftkv import archive --at --merge --db 0 --match k".replace("--at", f"--at {format_time(1010)}"),
     ]
+
+
+def test_no_command_is_given_if_a_rollback_has_made_its_restore_point_ambiguous(
+    group: ArchivedGroup, history: History
+) -> None:
+    """The time would select the accident, which has the same millisecond as the entry before it."""
+    for value in "abc":
+        group.write(f"SET k {value}")
+    with archived_group(group.cluster_archive, time_ms=1000, reverts_count=1) as reverted:
+        reverted.write("SET k good", time_ms=1010)
+        reverted.write("SET k oops", time_ms=1010)
+    assert history("k")[-1].startswith("no import can undo this: after a rollback, neither the index nor")
 
 
 def test_an_encrypted_archive_needs_its_key(

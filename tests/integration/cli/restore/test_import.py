@@ -63,6 +63,14 @@ def test_one_database_can_be_restored_alone(node: NodeProcess, tmp_path: Path) -
         assert (wire.call("GET", "key"), wire.call("SELECT", 3), wire.call("DBSIZE")) == (b"three", b"OK", 0)
 
 
+def test_the_summary_escapes_a_pattern(node: NodeProcess, tmp_path: Path) -> None:
+    """`raftkv backup history` makes a pattern of a name that a client has chosen."""
+    with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
+        group.write("SET \x1b]0;x\x07 1")
+    told = merge(node, tmp_path, "--match", "\x1b]0;x\x07")
+    assert told == "imported 1 keys from archive --at 2 --match $'\\033\\1350\\073x\\007'\n"
+
+
 def test_key_that_has_expired_since_replaces_nothing(node: NodeProcess, tmp_path: Path) -> None:
     with archived_group(Archive(str(tmp_path / "archive")).register(CLUSTER_ID)) as group:
         group.write("SET session old EX 5", "RPUSH list old", "EXPIRE list 5", "SET other old")
