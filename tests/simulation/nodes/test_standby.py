@@ -92,8 +92,11 @@ async def test_a_standby_takes_over_with_a_prefix_of_the_writes_and_hands_back(
 
     await standby.stop()
     await world.cli(recover[0], standby.data_dir, *recover[2:], "--yes", on=standby)
-    standby.start()
+    standby.start(members=["west1"])
     await world.leader([standby])
+    west = [standby, *world.start(["west2", "west3"], ["west1"])]
+    for machine in west[1:]:
+        await world.cli("member", "add", machine.address, node=standby)
     kept = await order_at(standby)
     assert 100 < len(kept) < len(written)
     assert kept == written[: len(kept)]
@@ -107,7 +110,7 @@ async def test_a_standby_takes_over_with_a_prefix_of_the_writes_and_hands_back(
     refusal = await world.cli("member", "add", "east1:7001", "--timeout", 5, node=standby, code=1)
     assert "cluster" in refusal.stderr
     await asyncio.sleep(30)
-    assert len(standby.membership.voter_ids) == 1
+    assert len(standby.membership.voter_ids) == 3
     assert (await standby.call("GET", "region"), await order_at(standby)) == (b"west", kept)
 
     for voter in voters:
@@ -116,14 +119,17 @@ async def test_a_standby_takes_over_with_a_prefix_of_the_writes_and_hands_back(
     for voter in voters:
         voter.start(members=[*EAST, "west1"])
     await world.cli(*move_back)
-    await standby.stop()
-    standby.wipe()
+    for machine in west:
+        await machine.stop()
+        machine.wipe()
     for voter in voters:
         await voter.stop()
         voter.start(members=EAST)
         await world.until_healthy(voters)
-    standby.start()
+    standby.start(members=EAST)
+    await asyncio.sleep(5)  # it must not join by itself
     await world.cli(*add)
     await world.until(lambda: standby.server and standby.engine.group.is_current, "the standby is back")
     for machine in (*voters, standby):
         assert (await machine.call("GET", "region"), await order_at(machine)) == (b"west", kept)
+    assert standby.id not in standby.membership.voter_ids
