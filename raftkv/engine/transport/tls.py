@@ -111,6 +111,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         """
         if self._has_input_ended or (self._raw.is_closing() and not is_reset):
             return
+        if self._is_paused and not is_reset:  # uvloop ignores a pause during `connection_made`
+            self._raw.pause_reading()
         data = self._unread + data
         chunks: list[bytes] = []
         pos = 0

@@ -199,6 +199,30 @@ def test_tiny_records_are_read_over_several_iterations(loop: str, tmp_path: Path
     run_client(loop, tmp_path, "TLSv1.3", body)
 
 
+def test_a_pause_holds_that_data_in_the_last_flight_has_caused(
+    loop: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uvloop starts reading after `connection_made`. The client would then upload without backpressure."""
+    chunks: list[bytes] = []
+
+    def receive_and_pause(echo: Echo, data: bytes) -> None:
+        chunks.append(data)
+        if len(chunks) == 1:  # as a client connection does, which knows that it has paused
+            echo.transport.pause_reading()
+
+    async def body(client: Client) -> None:
+        client.last_flight += client.record(DATA, b"first")
+        layer = (await client.finish()).transport
+        client.writer.write(b"".join(client.record(DATA, bytes(10_000)) for _ in range(100)))
+        await eventually(lambda: not layer._raw.is_reading())
+        assert sum(map(len, chunks)) < 300_000
+        layer.resume_reading()
+        await eventually(lambda: sum(map(len, chunks)) == 1_000_005)
+
+    monkeypatch.setattr(Echo, "data_received", receive_and_pause)
+    run_client(loop, tmp_path, "TLSv1.3", body)
+
+
 @pytest.mark.parametrize("is_early", [False, True])
 def test_the_end_of_the_stream_comes_after_all_records(loop: str, tmp_path: Path, is_early: bool) -> None:
     async def body(client: Client) -> None:
