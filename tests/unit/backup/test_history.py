@@ -194,7 +194,7 @@ def test_databases_have_the_numbers_that_clients_used(
     group.write("SWAPDB 0 1")
     assert history("k")[1:] == [
         "3  db 0,1  *  swapped",
-        "no import can undo this: SWAPDB has moved the last key; another SWAPDB moves it back",
+        "no import can undo this: SWAPDB has moved the last key; use --until to search before the swap",
     ]
     if has_snapshot:
         group.add_snapshot()
