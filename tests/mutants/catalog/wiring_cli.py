@@ -30,7 +30,7 @@ MUTANTS = [
     ),
     Mutant(
         "restored_files_are_not_synced",
-        edited(replay._fetch_snapshot, "os.fsync(copy.fileno())", "pass"),
+        edited(replay._fetch_files, "os.fsync(copy.fileno())", "pass"),
         killed_by=("unit/backup/test_restore.py::test_each_step_of_a_restore_is_durable_before_the_next"),
         failure=r"ValueError: .* not in list",
     ),

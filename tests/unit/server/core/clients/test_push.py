@@ -235,12 +235,12 @@ def test_noloop_does_not_hide_an_expiry(write: str, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 def test_long_keys_that_expire_together_invalidate_everything() -> None:
-    """Collecting 2600 keys of 1 MB took all memory of a node."""
+    """Collecting their names could take all memory of a node."""
     node = single_node()
     client = tracker(node)
     expires_ms = b"%d" % (node.clock.wall_ms() + 1000)
-    for number in range(8):
-        assert client.ask([b"SET", b"%d" % number * (1 << 20), b"1", b"PXAT", expires_ms]) == [OK]
+    for number in range(128):
+        assert client.ask([b"SET", b"%65536d" % number, b"1", b"PXAT", expires_ms]) == [OK]
     node.cluster.run(2000)
     assert client.replies() == [ALL]
 
