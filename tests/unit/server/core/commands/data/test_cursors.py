@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.core.commands.data import hashes
 from raftkv.server.core.commands.data.scan import CURSOR_TOO_LARGE
 from raftkv.server.core.keyspace.layout import key_row
@@ -151,14 +155,17 @@ def test_many_elements_with_the_same_cursor_are_returned_once_while_pages_split(
 
 
 @pytest.mark.slow
-def test_a_scan_of_many_keys_with_one_hash_tag_returns_each_once_in_small_replies() -> None:
+def test_a_scan_of_many_keys_with_one_hash_tag_returns_each_once_in_small_replies(tmp_path: Path) -> None:
     """They all have the same slot, which leaves 131,072 cursors."""
     count = by_effort(ci=20_000, release=1_000_000)
-    replica = Replica()
-    for first in range(0, count, 10_000):
-        keys = [b"{tag}:%d" % number for number in range(first, first + 10_000)]
-        replica.write(b"MSET", *[word for key in keys for word in (key, b"")])
-    replies = list(replies_of(replica, "SCAN"))
+    # The in-memory store would sort all rows for each call.
+    with closing(KvStore(tmp_path / "state", create=True)) as store:
+        store.write({}, [], AppliedState(term=1))
+        replica = Replica(store)
+        for first in range(0, count, 10_000):
+            keys = [b"{tag}:%d" % number for number in range(first, first + 10_000)]
+            replica.write(b"MSET", *[word for key in keys for word in (key, b"")])
+        replies = list(replies_of(replica, "SCAN"))
     assert len({key for reply in replies for key in reply}) == sum(map(len, replies)) == count
     assert max(map(len, replies)) < 150
 
