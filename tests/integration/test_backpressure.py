@@ -97,7 +97,9 @@ def test_a_long_transaction_of_short_commands_fits(node: NodeProcess) -> None:
 
 def test_a_reply_may_take_a_third_of_the_budget(node: NodeProcess) -> None:
     with connect(node) as wire:
-        is_right = wire.call("MGET", *["large"] * 5) == [VALUE] * 5
+        assert wire.call("CONFIG", "GET", "in-flight-bytes-max")[1] == b"%d" % (48 * MB)
+        assert wire.call("SET", "smaller", VALUE[MB:]) == b"OK"
+        is_right = wire.call("MGET", *["large"] * 3, "smaller") == [*[VALUE] * 3, VALUE[MB:]]
         assert is_right
 
 

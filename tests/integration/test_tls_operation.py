@@ -123,7 +123,9 @@ def test_commands_and_joining(secured: Cluster) -> None:
 def test_check_config(tmp_path: Path) -> None:
     run_documented(tmp_path)
     write_private(tmp_path / "cluster.secret", OLD)
-    (tmp_path / "node.toml").write_text("tls_cluster = 'yes'\ntls_ca_cert_file = 'ca.crt'\n")
+    (tmp_path / "node.toml").write_text(
+        "standalone_port = 0\ntls_cluster = 'yes'\ntls_ca_cert_file = 'ca.crt'\n"
+    )
 
     def check(name: str) -> tuple[int, str]:
         files = ["--tls-cert-file", f"{name}.crt", "--tls-key-file", f"{name}.key"]

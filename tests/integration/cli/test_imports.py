@@ -62,6 +62,7 @@ CASES = {
     "serve --cluster-secret-file missing": ("missing: cannot be read", {*_OPTIONAL, "rich"}),
     "check-config": ("the configuration is valid", _OPTIONAL),
     "backup archive": (_NO_NODE, _OPTIONAL),
+    "backup history missing key": ("missing", _OPTIONAL),
     "backup list missing": ("missing", _OPTIONAL),
     "backup verify missing": ("missing", _OPTIONAL),
     "restore missing": ("missing", _OPTIONAL),
