@@ -173,6 +173,10 @@ def _has_a_long_pattern(exchange: Exchange) -> bool:
     return exchange.ours.text == b"ERR pattern is longer than 4096 bytes"
 
 
+def _has_a_long_key_name(exchange: Exchange) -> bool:
+    return (exchange.ours.text or b"").startswith(b"ERR key name is longer than 65536 bytes")
+
+
 #: These apply only against Redis 7.0, because raftkv follows 7.2.
 FROM_7_0: Final[tuple[Difference, ...]] = (
     Difference(
@@ -306,6 +310,11 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "pattern length is limited, because matching cannot be interrupted",
         _has_a_long_pattern,
         f"KEYS {'h' * 5000}",
+    ),
+    Difference(
+        "key names are limited, because only values can be stored in parts",
+        _has_a_long_key_name,
+        f"SET {'h' * 65537} v",
     ),
     Difference(
         "Redis finds the end of a line with strchr, and waits forever if the line contains a NUL",

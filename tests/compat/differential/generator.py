@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from random import Random
 
+from raftkv.engine.storage.row_store import KEY_BYTES_MAX
 from raftkv.server.core.command_table import CommandSpec, CommandTable
 from raftkv.server.core.commands.specs import Argument, docs_of
 from tests.compat.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS, derails, is_racy
@@ -202,6 +203,8 @@ class Generator:
                 words[names_count:] = rest
             case _:
                 words[place : place + 1] = [values.odd_text()]
+        # Any word may now be a key name. Only Redis would store a longer one, so its data would differ.
+        words[:] = [word[:KEY_BYTES_MAX] for word in words]
 
 
 def with_barriers(requests: Iterable[Request]) -> Iterator[Request]:

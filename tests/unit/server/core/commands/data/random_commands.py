@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from raftkv.engine.storage.row_store import KEY_BYTES_MAX
 from raftkv.server.core.types import btree
 from tests.compat.differential.values import ODD_NUMBERS, ODD_TEXTS
 
@@ -90,7 +91,7 @@ class RandomCommands:
     def spoiled(self, args: list[bytes]) -> list[bytes]:
         """Return a command in which an argument is missing, added or replaced."""
         random, position = self._random, self._random.randint(1, len(args))
-        odd = [random.choice((*ODD_NUMBERS, *ODD_TEXTS, *args, b"h" * 70_000))]
+        odd = [random.choice((*ODD_NUMBERS, *ODD_TEXTS, *args, b"h" * KEY_BYTES_MAX))]
         return args[:position] + random.choice(([], odd, odd)) + args[position + random.choice((0, 1, 1)) :]
 
     def _count(self) -> int:
