@@ -78,7 +78,8 @@ def main(words: Sequence[str] | None = None) -> int:
             return isolation.run_inside("benchmarks", [*words, "--dir", str(directory)])
         selected = builds.selected(arguments, directory)
         factories = _factories(arguments, selected)
-        setup = _setup(None if is_cloud else directory, selected if arguments.compare else {})
+        peers = _compared_peers(arguments)
+        setup = _setup(None if is_cloud else directory, peers, selected if arguments.compare else {})
         results = Results(list(factories), setup, arrival_rate=arguments.rate)
         try:
             _measure(arguments, factories, directory, results)
@@ -187,8 +188,16 @@ def _factories(arguments: argparse.Namespace, selected: Mapping[str, builds.Buil
     return {**ours, **dict(_OTHER_SYSTEMS[name] for name in arguments.against)}
 
 
-def _setup(directory: Path | None, compared: Mapping[str, builds.Build]) -> str:
-    software = [f"{name} {version}" for name, version in peer_versions().items() if version]
+def _compared_peers(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return the version of each peer that this run measures, or "" for one that is missing."""
+    if arguments.section and set(arguments.section) <= {"keys", scaling.SECTION} and not arguments.workload:
+        return {}
+    names = {Etcd.name if each == "etcd" else Redis.name for each in arguments.against}
+    return {name: version for name, version in peer_versions().items() if name in names}
+
+
+def _setup(directory: Path | None, peers: Mapping[str, str], compared: Mapping[str, builds.Build]) -> str:
+    software = [f"{name} {version}" for name, version in peers.items() if version]
     kinds = [f"`{name}` is {build.kind} and runs on {build.python}." for name, build in compared.items()]
     return " ".join([describe_setup(directory, *software), *kinds])
 
@@ -244,9 +253,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         parser.error("--rounds, --seconds and --rate must be positive, and --starts between 1 and --rounds")
     if arguments.publish and arguments.seconds < _PUBLISHED_SECONDS_MIN:
         parser.error(f"--publish requires runs of at least {_PUBLISHED_SECONDS_MIN:.0f} seconds")
-    has_peers = not sections or sections - {"keys", scaling.SECTION}
-    peers = sorted({Etcd.name if each == "etcd" else Redis.name for each in arguments.against})
-    if arguments.publish and has_peers and (reason := outdated_peer(*peers)):
+    if arguments.publish and (reason := outdated_peer(_compared_peers(arguments))):
         parser.error(reason)
     if not arguments.section and not arguments.workload:
         if arguments.compare:

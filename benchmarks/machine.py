@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.cluster import CHECKOUT
@@ -56,14 +57,13 @@ def peer_versions() -> dict[str, str]:
     return {"Redis": version_of(redis_program()), "etcd": version_of("etcd")}
 
 
-def outdated_peer(*names: str) -> str:
-    """Return why results against the peers `names`, "Redis" or "etcd", must not be published, or ""."""
-    versions = peer_versions()
-    for name in names:
+def outdated_peer(versions: Mapping[str, str]) -> str:
+    """Return why results against these versions of "Redis" or "etcd" must not be published, or ""."""
+    for name, version in versions.items():
         major, minor = _PUBLISHED_VERSIONS_MIN[name]
-        if [int(number) for number in re.findall(r"\d+", versions[name])] < [major, minor]:
+        if [int(number) for number in re.findall(r"\d+", version)] < [major, minor]:
             return (
-                f"--publish requires {name} {major}.{minor} or later, but found {versions[name] or 'none'};"
+                f"--publish requires {name} {major}.{minor} or later, but found {version or 'none'};"
                 " see 'Running the benchmarks' in docs/internals/performance.md"
             )
     return ""

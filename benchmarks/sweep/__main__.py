@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import builds, report
-from benchmarks.machine import describe_setup, version_of
+from benchmarks.machine import describe_setup, outdated_peer, redis_program, version_of
 from benchmarks.sweep.families import FAMILIES, KB, MB
 from benchmarks.sweep.server import Server
 from benchmarks.systems.server_process import ServerProcess
@@ -69,13 +69,15 @@ def main(words: Sequence[str] | None = None) -> int:
     parser.add_argument("--only", default="", metavar="REGEX", type=re.compile)
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--smallest", action="store_true", help="only the smallest size of each family")
-    parser.add_argument("--redis", default="redis-server", metavar="PROGRAM")
+    parser.add_argument("--redis", default=redis_program(), metavar="PROGRAM")
     builds.add_options(parser)
     options = parser.parse_args(words)
     if not shutil.which(options.redis):
         parser.error(f"{options.redis} not found: install Redis, or specify the executable with --redis")
     if options.publish and (options.only.pattern or options.quick or options.smallest):
         parser.error("--publish cannot be combined with --only, --quick or --smallest")
+    if options.publish and (reason := outdated_peer({_REDIS: version_of(options.redis)})):
+        parser.error(reason)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory(prefix="raftkv-sweep-") as name, ExitStack() as stack:

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from benchmarks import report
-from benchmarks.machine import outdated_peer, peer_versions, redis_program
+from benchmarks.machine import outdated_peer, redis_program, version_of
 from tests.compat.apps.failover.deployments import DOWN_AFTER_MS
 from tests.compat.apps.failover.experiment import FAULTS, SETUPS, TABLE_FAULTS, Experiment
 from tests.compat.apps.failover.tables import PAGES, Outcomes, anomaly_cells, fault_table, pause_cells, totals
@@ -42,7 +42,7 @@ def parse_options() -> argparse.Namespace:
     changed = [name for name, value in vars(options).items() if value != parser.get_default(name)]
     if options.publish and set(changed) - {"publish", "keep"}:
         parser.error("--publish requires the whole table, with the default settings")
-    if options.publish and (reason := outdated_peer("Redis")):
+    if options.publish and (reason := outdated_peer({"Redis": version_of(redis_program())})):
         parser.error(reason)
     if missing := [tool for tool in ("nft", "node", "sidekiq", redis_program()) if not shutil.which(tool)]:
         parser.error(f"needs {', '.join(missing)}; `.ci/run fault-table` installs all tools")
@@ -73,7 +73,7 @@ def main() -> None:
     anomalies = fault_table(results, anomaly_cells)
     pauses = fault_table(results, pause_cells)
     print(anomalies, totals(anomalies), sep="\n\n")
-    print(f"\nRedis is {peer_versions()['Redis']}.")
+    print(f"\nRedis is {version_of(redis_program())}.")
     print(f"Its Sentinels have `down-after-milliseconds {DOWN_AFTER_MS}`. The default is 30000.")
     print(f"\nThe longest pause (and the slowest call), in seconds:\n\n{pauses}")
     if options.publish:
