@@ -72,10 +72,13 @@ class Disk:
 
     def used_bytes(self, directory: str = "") -> int:
         """Return the size of the files below a directory of the volume. Hard links count once."""
-        files = [
-            os.lstat(f"{path}/{name}") for path, _, names in os.walk(self.path / directory) for name in names
-        ]
-        return sum({file.st_ino: file.st_size for file in files}.values())
+        sizes = {}
+        for path, _, names in os.walk(self.path / directory):
+            for name in names:
+                with suppress(FileNotFoundError):  # deleted by the flush of a full memtable
+                    file = os.lstat(f"{path}/{name}")
+                    sizes[file.st_ino] = file.st_size
+        return sum(sizes.values())
 
     def available_bytes(self) -> int:
         """Return the free space that the node sees."""
@@ -165,7 +168,10 @@ def _perform(path: str, *operations: Operation) -> None:
 
 
 class Database:
-    """Wraps an `Rdict`. It starts no background work, so its files depend only on the calls."""
+    """Wraps an `Rdict`. Its only background work is to flush a full memtable, which deletes files.
+
+    Until a memtable fills up, its files depend only on the calls.
+    """
 
     def __init__(self, path: str, options: Options, *families: Any, **access: Any) -> None:
         self._is_writable = not access
@@ -213,7 +219,9 @@ class Database:
     def flush_wal(self, sync: bool) -> None:
         """If `sync` is set, make earlier writes durable, but not those issued during the call."""
         wal = self._wal
-        status = os.stat(wal) if os.path.exists(wal) else None
+        status = None
+        with suppress(FileNotFoundError):  # deleted by the flush of a full memtable, so nothing is unsynced
+            status = os.stat(wal)
         _perform(self._path, "sync")
         if sync and status and wal == self._wal:
             self._note_synced(status)
