@@ -42,6 +42,10 @@ def one_message(message: bytes) -> bytes:
     return encode_frame(MESSAGE, message)
 
 
+def with_last_bit_flipped(data: bytes) -> bytes:
+    return data[:-1] + bytes([data[-1] ^ 1])
+
+
 class RawPeer:
     """A plain socket to a node's peer port."""
 
@@ -113,11 +117,11 @@ def with_raw_peers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
         (PREAMBLE + encode_frame(HELLO, b"short"), "invalid signed message"),
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
-        (GOOD_HELLO[:-1] + b"?", "checksum mismatch"),
+        (with_last_bit_flipped(GOOD_HELLO), "checksum mismatch"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
         (PREAMBLE + dialed(REQUEST, [1]), "invalid peer request"),
         (GOOD_HELLO + encode_frame(HELLO, b""), "instead of a message"),
-        (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "checksum mismatch"),
+        (GOOD_HELLO + with_last_bit_flipped(GOOD_FRAME), "checksum mismatch"),
         (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 3, 1, 0, 1))), "message from node 3 to node 1"),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 2, 3, 0, 1))), "message from node 2 to node 3"),
