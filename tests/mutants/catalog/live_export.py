@@ -3,6 +3,8 @@
 from raftkv.admin.feed import FeedClient
 from raftkv.migrate.live_export.fallback import Fallback
 from raftkv.migrate.live_export.finish import finish
+from raftkv.migrate.live_export.follow import Export
+from raftkv.migrate.live_export.values import read_changes
 from tests.mutants.mutant import Mutant, edited, returning
 
 _TESTS = "integration/cli/migrate/test_live_export.py"
@@ -23,5 +25,20 @@ MUTANTS = [
         "finish_compares_with_another_cluster",
         edited(finish, "client.pin(cluster_id)", "pass"),
         killed_by=f"{_SCENARIOS}::test_finish_does_not_continue_with_another_cluster",
+    ),
+    Mutant(
+        "the_export_writes_a_batch_from_the_middle_of_a_backlog",
+        edited(read_changes, "len(batch) < BATCH_COUNT and ", ""),
+        killed_by=f"{_SCENARIOS}::test_a_backlog_of_several_batches_splits_no_transaction",
+    ),
+    Mutant(
+        "the_export_writes_postponed_keys_separately",
+        edited(read_changes, "(postponed or has_reset)", "has_reset"),
+        killed_by=f"{_SCENARIOS}::test_a_backlog_of_several_batches_splits_no_transaction",
+    ),
+    Mutant(
+        "the_export_splits_a_transaction_before_it_says_so",
+        edited(Export._apply_changes, "await self._fallback.save(progress)", "pass"),
+        killed_by=f"{_SCENARIOS}::test_the_copy_is_reported_as_incomplete_whenever_a_transaction_is_split",
     ),
 ]

@@ -1,8 +1,10 @@
-"""A live export and a cluster that was replaced. A second cluster stands in for the Redis server."""
+"""A live export with a backlog, or of a cluster that was replaced. A second cluster stands in for Redis."""
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+import random
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
 
 import msgspec
 import pytest
@@ -11,10 +13,10 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, as_map
 from raftkv.admin.feed import ClusterChanged, FeedClient
 from raftkv.admin.reporter import SILENT, Reporter
-from raftkv.migrate.live_export import follow
+from raftkv.migrate.live_export import follow, values
 from raftkv.migrate.live_export.fallback import FEED_DB, PROGRESS_KEY, Fallback, Progress
-from raftkv.migrate.live_export.finish import finish
-from raftkv.migrate.live_export.follow import REPORT_SECONDS, Export
+from raftkv.migrate.live_export.finish import finish, force_finish
+from raftkv.migrate.live_export.follow import REPORT_SECONDS, Export, status_of
 from raftkv.migrate.live_export.precheck import our_info
 from raftkv.migrate.source import Source
 from tests.simulation.nodes.machine import Machine
@@ -64,8 +66,10 @@ async def test_a_retry_does_not_reach_another_cluster(world: World) -> None:
 
 
 @contextlib.asynccontextmanager
-async def exporting(node: Machine, server: Machine, reporter: Reporter = SILENT) -> AsyncIterator[Source]:
-    """Run an export from an empty cluster, which has no copy to make."""
+async def exporting(
+    node: Machine, server: Machine, reporter: Reporter = SILENT, dbs: Sequence[int] = ()
+) -> AsyncIterator[Source]:
+    """Run an export that still has to copy the databases `dbs`."""
     feed = f"raftkv:export:{server.name}:{server.settings['standalone_port']}"
     target = Source(Address(server.name, server.settings["standalone_port"]))
     address = Address(node.name, node.settings["standalone_port"])
@@ -78,12 +82,92 @@ async def exporting(node: Machine, server: Machine, reporter: Reporter = SILENT)
         position = (await client.last_id(FEED_DB, feed.encode())).decode()
         cluster_id = (await our_info(client, "raft"))["raft_cluster_id"]
         await fallback.load()
-        await fallback.save(Progress(cluster_id, feed, 1, position, position))
+        await fallback.save(Progress(cluster_id, feed, 1, position, position, list(dbs)))
         running = asyncio.create_task(Export(cluster, client, fallback, cluster_id, owner=1).run())
         yield target
         assert not running.done(), running.result()
         running.cancel()
         await asyncio.wait([running])
+
+
+ACCOUNTS = [b"account:%d" % number for number in range(12)]
+#: Moves 1 from each key to the next one.
+TRANSFERS = "for i = 1, #KEYS, 2 do redis.call('DECR', KEYS[i]) redis.call('INCR', KEYS[i + 1]) end"
+
+
+async def states_during_transfers(world: World, dbs: Sequence[int] = ()) -> list[tuple[int, Progress]]:
+    """Export bursts of transfers. Return the fallback's total and progress after each of its transactions."""
+    (node,) = await world.bootstrap("a")
+    (server,) = await world.bootstrap("r")
+    rng = random.Random(1)
+
+    async def in_feed_db(*words: str | int) -> Any:
+        address = Address(server.name, server.settings["standalone_port"])
+        with contextlib.closing(Fallback(Source(address))) as fallback:
+            return (await fallback.run([("SELECT", FEED_DB), words]))[-1]
+
+    async def transfer() -> None:
+        await node.call("EVAL", TRANSFERS, 4, *rng.sample(ACCOUNTS, 4))
+
+    await in_feed_db("RAFT", "FEED", "CREATE", "history", "ALLDBS", "VALUES", 1000)
+    if dbs:
+        await transfer()
+    async with exporting(node, server, dbs=dbs):
+        for _ in range(10):
+            await asyncio.gather(*(transfer() for _ in range(6)))
+            await asyncio.sleep(rng.random() / 50)
+        await asyncio.sleep(3)
+    assert await server.call("MGET", *ACCOUNTS) == await node.call("MGET", *ACCOUNTS)
+
+    stored: dict[bytes, bytes] = {}
+    states = []
+    for _, fields in await in_feed_db("XRANGE", "history", "-", "+"):
+        event = as_map(fields)
+        stored[event.get(b"key", b"")] = event.get(b"value", b"0")
+        if b"more" not in event and PROGRESS_KEY in stored:
+            total = sum(int(stored.get(key, 0)) for key in ACCOUNTS)
+            states.append((total, msgspec.json.decode(stored[PROGRESS_KEY], type=Progress)))
+    return states
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("limit", "amount"), [("BATCH_COUNT", 5), ("_BATCH_BYTES", 30)])
+@scenario
+async def test_a_backlog_of_several_batches_splits_no_transaction(
+    world: World, monkeypatch: pytest.MonkeyPatch, limit: str, amount: int
+) -> None:
+    monkeypatch.setattr(values, limit, amount)
+    states = await states_during_transfers(world)
+    assert {(total, progress.is_torn) for total, progress in states} == {(0, False)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limits", "dbs"),
+    [({"_BACKLOG_COUNT_MAX": 10}, []), ({"_BATCH_BYTES": 30, "_BACKLOG_BYTES_MAX": 60}, []), ({}, [0])],
+    ids=["events", "bytes", "full copy"],
+)
+@scenario
+async def test_the_copy_is_reported_as_incomplete_whenever_a_transaction_is_split(
+    world: World, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], dbs: list[int]
+) -> None:
+    for limit, amount in ({"BATCH_COUNT": 5} | limits).items():
+        monkeypatch.setattr(values, limit, amount)
+    states = await states_during_transfers(world, dbs)
+    statuses = [(total, status_of(each, each.position.encode())) for total, each in states]
+    assert {total for total, status in statuses if status.startswith("following")} == {0}
+    assert any(status.startswith("the copy is incomplete") for _, status in statuses)
+    assert statuses[-1] == (0, "following; lag: 0 changes, 0.0 s")
+
+
+@pytest.mark.slow
+@scenario
+async def test_force_says_that_transactions_may_be_split(world: World) -> None:
+    (server,) = await world.bootstrap("r")
+    progress = Progress("cluster", "feed", 1, "1-1", "1-1", is_torn=True)
+    await server.call("SET", PROGRESS_KEY, msgspec.json.encode(progress))
+    losses = await force_finish(Source(Address(server.name, server.settings["standalone_port"])))
+    assert losses.endswith("the export was catching up, so some transactions may be incomplete")
 
 
 @pytest.mark.slow
