@@ -4,7 +4,7 @@ from raftkv.admin.feed import FeedClient
 from raftkv.migrate.live_export.fallback import Fallback
 from raftkv.migrate.live_export.finish import finish
 from raftkv.migrate.live_export.follow import Export
-from raftkv.migrate.live_export.values import read_changes
+from raftkv.migrate.live_export.values import large_copy, read_changes
 from tests.mutants.mutant import Mutant, edited, returning
 
 _TESTS = "integration/cli/migrate/test_live_export.py"
@@ -40,5 +40,15 @@ MUTANTS = [
         "the_export_splits_a_transaction_before_it_says_so",
         edited(Export._apply_changes, "await self._fallback.save(progress)", "pass"),
         killed_by=f"{_SCENARIOS}::test_the_copy_is_reported_as_incomplete_whenever_a_transaction_is_split",
+    ),
+    Mutant(
+        "the_export_takes_an_emptied_feed_for_the_end_of_the_backlog",
+        edited(read_changes, "await client.read(FEED_DB, feed, position, 1)", "pass"),
+        killed_by=f"{_SCENARIOS}::test_a_feed_that_has_lost_its_backlog_is_not_taken_for_a_finished_one",
+    ),
+    Mutant(
+        "the_export_copies_a_shrunken_key_without_its_transaction",
+        edited(large_copy, "(size_bytes or 0) > SMALL_BYTES_MAX", "True"),
+        killed_by=f"{_SCENARIOS}::test_a_large_key_that_shrinks_before_its_copy_arrives_with_its_transaction",
     ),
 ]

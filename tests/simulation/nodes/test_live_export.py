@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, as_map
-from raftkv.admin.feed import ClusterChanged, FeedClient
+from raftkv.admin.feed import ClusterChanged, FeedClient, FeedDropped, FeedGap
 from raftkv.admin.reporter import SILENT, Reporter
 from raftkv.migrate.live_export import follow, values
 from raftkv.migrate.live_export.fallback import FEED_DB, PROGRESS_KEY, Fallback, Progress
@@ -158,6 +158,78 @@ async def test_the_copy_is_reported_as_incomplete_whenever_a_transaction_is_spli
     assert {total for total, status in statuses if status.startswith("following")} == {0}
     assert any(status.startswith("the copy is incomplete") for _, status in statuses)
     assert statuses[-1] == (0, "following; lag: 0 changes, 0.0 s")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loss", "error"),
+    [(("XTRIM", "feed", "MAXLEN", 0), FeedGap), (("RAFT", "FEED", "DROP", "feed"), FeedDropped)],
+    ids=["emptied", "dropped"],
+)
+@scenario
+async def test_a_feed_that_has_lost_its_backlog_is_not_taken_for_a_finished_one(
+    world: World, loss: tuple[str | int, ...], error: type[AdminError]
+) -> None:
+    (node,) = await world.bootstrap("a")
+    with (
+        ClusterClient([Address(node.name, node.settings["standalone_port"])], login=Login()) as cluster,
+        contextlib.closing(await FeedClient.connect(cluster)) as client,
+    ):
+        await client.ask(FEED_DB, [("RAFT", "FEED", "CREATE", "feed", "ALLDBS")])
+        position = await client.last_id(FEED_DB, b"feed")
+        assert await values.read_changes(client, b"feed", position, is_one_batch=False) == ([], [], True)
+        await node.call("SET", "key", 1)
+        await client.ask(FEED_DB, [loss])
+        with pytest.raises(error):
+            await values.read_changes(client, b"feed", position, is_one_batch=False)
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_large_key_that_shrinks_before_its_copy_arrives_with_its_transaction(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = await world.bootstrap("a")
+    (server,) = await world.bootstrap("r")
+    states = []
+
+    async def late_copy(client: FeedClient, db: int, key: bytes) -> AsyncIterator[object]:
+        await node.call("SET", "from", 0)
+        await node.call("EVAL", TRANSFERS, 2, "from", "to")
+        async for requests in values.large_copy(client, db, key):
+            yield requests
+        states.append(await server.call("MGET", "from", "to"))
+
+    monkeypatch.setattr(follow, "large_copy", late_copy)
+    monkeypatch.setattr(values, "SMALL_BYTES_MAX", 500)
+    async with exporting(node, server):
+        await node.call("SET", "from", bytes(1000))
+        await asyncio.sleep(3)
+    assert states == [[None, None]]
+    assert await server.call("MGET", "from", "to") == [b"-1", b"1"]
+
+
+@pytest.mark.slow
+@scenario
+async def test_the_export_reports_a_split_backlog_even_between_two_reports(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(values, "BATCH_COUNT", 2)
+    monkeypatch.setattr(values, "_BACKLOG_COUNT_MAX", 2)
+    (node,) = await world.bootstrap("a")
+    (server,) = await world.bootstrap("r")
+    lines: list[str] = []
+
+    class Recorder(Reporter):
+        def message(self, text: str) -> None:
+            lines.append(text.rpartition(",")[0])
+
+    async with exporting(node, server, Recorder()):
+        await asyncio.sleep(2)  # in virtual time, between the first two reports
+        await node.call("MSET", *(word for number in range(5) for word in (number, "value")))
+        await asyncio.sleep(REPORT_SECONDS)
+    following = "following; lag: 0 changes"
+    assert lines == [following, "the copy is incomplete: catching up; lag: 5 changes", following]
 
 
 @pytest.mark.slow

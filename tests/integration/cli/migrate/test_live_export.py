@@ -19,6 +19,7 @@ from raftkv.migrate.live_export.fallback import Fallback, Progress, ProgressChan
 from raftkv.migrate.source import Source
 from tests.integration.cli.migrate.importing import assert_same, url_of
 from tests.integration.cli.migrate.samples import EXPIRING_FIELDS, LATE_MS, all_types, write
+from tests.support.certificates import Authority
 from tests.support.cli import raftkv, start_raftkv
 from tests.support.cluster import Cluster
 from tests.support.forks import ForkedProcess
@@ -299,6 +300,30 @@ def test_finish_refuses_a_difference_and_force_stops_the_export(export: Export) 
     write(export.port, ["SET key late"])
     assert process.wait(SECONDS_MAX) == 1
     assert (ask(export.redis, "GET", "key"), ask(export.port, "RAFT", "FEED", "LIST")) == (b"wrong", [])
+
+
+def test_both_servers_can_require_tls(tmp_path: Path) -> None:
+    ca = Authority(tmp_path)
+    files = ca.issue("admin")
+    cert, key = files["tls_cert_file"], files["tls_key_file"]
+    (tls_port,) = free_ports(1)
+    options = ("--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", ca.path)
+    url = f"rediss://127.0.0.1:{tls_port}?cacert={ca.path}&cert={cert}&key={key}"
+    log = tmp_path / "export.log"
+    with (
+        running_redis(tmp_path, "--tls-port", str(tls_port), *options, program="redis-server-8.8") as redis,
+        Cluster(tmp_path, node_count=1, settings=ca.cluster_settings(), tls=ca.client("app")) as cluster,
+    ):
+        node = cluster.start_and_wait()
+        ours = ("--node", f"127.0.0.1:{node.port}", "--cacert", ca.path, "--cert", cert, "--key", key)
+        assert node.ask("SET", "copied", 1) == b"OK"
+        with start_raftkv("export", url, "--follow", *ours, log=log) as process:
+            wait_until(lambda: ask(redis, "EXISTS", "copied"), "the first key is copied")
+            assert node.ask("SET", "followed", 2) == b"OK"
+            done = raftkv("export", "finish", url, *ours, cwd=tmp_path)
+            assert done.returncode == 0, done.stdout + done.stderr + log.read_text()
+            assert process.wait(SECONDS_MAX) == 0, log.read_text()
+        assert ask(redis, "MGET", "copied", "followed", "raftkv:export") == [b"1", b"2", None]
 
 
 def test_a_gap_in_a_restored_cluster_does_not_overwrite_the_server(export: Export) -> None:
