@@ -177,11 +177,11 @@ async def test_a_feed_that_has_lost_its_backlog_is_not_taken_for_a_finished_one(
     ):
         await client.ask(FEED_DB, [("RAFT", "FEED", "CREATE", "feed", "ALLDBS")])
         position = await client.last_id(FEED_DB, b"feed")
-        assert await values.read_changes(client, b"feed", position, is_one_batch=False) == ([], [], True)
+        assert await values.read_changes(client, b"feed", position, room_bytes=1 << 30) == ([], [], True)
         await node.call("SET", "key", 1)
         await client.ask(FEED_DB, [loss])
         with pytest.raises(error):
-            await values.read_changes(client, b"feed", position, is_one_batch=False)
+            await values.read_changes(client, b"feed", position, room_bytes=1 << 30)
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import random
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -274,6 +275,18 @@ def test_the_export_recovers_from_restarts_and_gaps_without_flushing(export: Exp
     export.sync("after the loss of all data")
     write(export.port, ["SWAPDB 0 1", "SET other 1", "SELECT 2", "SET a 1", "FLUSHDB"])
     export.finish(second)
+
+
+def test_a_backlog_that_exceeds_the_free_memory_of_the_server_is_written_in_pieces(export: Export) -> None:
+    export.start_redis("--maxmemory", "42mb")
+    process = export.start()
+    for mark in ("first", "second"):
+        export.sync(mark)
+        process.send_signal(signal.SIGSTOP)
+        write(export.port, [("SET", number, random.Random(mark).randbytes(500_000)) for number in range(48)])
+        process.send_signal(signal.SIGCONT)
+    export.finish(process)
+    assert "the copy is incomplete: catching up" in export.output()
 
 
 def test_finish_refuses_a_difference_and_force_stops_the_export(export: Export) -> None:
