@@ -48,7 +48,10 @@ def store(cluster: Cluster, node: NodeProcess, numbers: Iterable[int], value: by
     for number in numbers:
 
         def is_stored(key: str = f"{{data}}{number:05}") -> bool:
-            reply = ask(node.standalone_port, "SET", key, value, seconds_max=60)
+            try:
+                reply = ask(node.standalone_port, "SET", key, value, seconds_max=60)
+            except NoAnswer:  # the nodes close their connections if a restart outlasts `leader_wait_ms`
+                return False
             assert error_prefix(reply) != "MISCONF", reply
             return bool(reply == b"OK")
 
