@@ -70,7 +70,7 @@ def test_changes_are_listed_oldest_first_with_a_command(group: ArchivedGroup, hi
         "raftkv import archive --at 3 --merge --keep-existing --db 0 --match user:2",
     ]
     assert history("user:1")[-1] == "raftkv import archive --at 4 --merge --overwrite --db 0 --match user:1"
-    assert history("nothing") == ["no changes found"]
+    assert history("nothing") == ["no changes found; the latest changes may not be archived yet"]
 
 
 def test_json_has_one_object_per_line(group: ArchivedGroup, history: History) -> None:
@@ -374,7 +374,8 @@ def test_a_shard_without_a_backup_is_an_error_and_an_index_needs_a_shard(
     assert history("other", shard_number=1) == [
         "shard 1  gap: changes up to entry 1 are not in the recovery window",
         "shard 1  gap: changes after entry 2 are not in the recovery window",
-        "no changes found in shard 1; the other shards were not searched",
+        "no changes found in shard 1; the other shards were not searched;"
+        " the latest changes may not be archived yet",
     ]
 
 
