@@ -39,7 +39,7 @@ from tests.robustness.consistency.transactions import (
 )
 from tests.robustness.consistency.workload import Client, CollectionsClient
 from tests.support.cluster import Cluster, NodeProcess
-from tests.support.wire import NoAnswer
+from tests.support.wire import NoAnswer, error_prefix
 
 #: Timeouts are short, so that many elections fit into a short time. On a busy machine the leader may change
 #: without a fault. Caches are small, which causes many flushes and evictions. Logs are so short that new
@@ -238,7 +238,8 @@ class LocalFaults(Faults):
                 reply = leader.ask(*command)
             except NoAnswer:
                 return False
-            return isinstance(reply, int) or "is not a voter" in str(reply)  # an earlier attempt has worked
+            # An earlier attempt may have worked although it timed out.
+            return isinstance(reply, int) or error_prefix(reply) == "REMOVED"
 
         await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
         await self._wait_until_promoted(joiner, int(old_id))
