@@ -3,6 +3,9 @@
 The measurements are divided into thirds. Caches and logs may fill during the first. The last must not be much
 above the second. A third's level is its lower quartile: flushes, snapshots and leadership raise the usage for
 a while, but only a leak raises its floor.
+
+The archive holds the last minutes of writes, so its size follows the write rate. If other programs slow the
+clients down during the second third, it seems to grow; usage.csv then shows that it had shrunk before.
 """
 
 import time
