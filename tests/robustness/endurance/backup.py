@@ -1,11 +1,9 @@
 """Keeps `raftkv backup --follow` running, and restores its archive at the end."""
 
-import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 
 from tests.robustness.archive.oracle import stored_state
 from tests.robustness.archive.stage import Tool, address_of
@@ -19,22 +17,14 @@ class Backup:
         """Start the agent. It ends with the namespaces of the run at the latest."""
         self._cluster = cluster
         self._tls_options = tls_options
-        self._path = cluster.directory / "archive"
+        self.path = cluster.directory / "archive"
         self._gaps_count = 0
         self.start()
 
     def start(self) -> None:
         seeds = [f"--node={address_of(node)}" for node in self._cluster.nodes]
         options = ["--follow", "--retention=3m", "--snapshot-every=1m", *seeds, *self._tls_options]
-        self.agent = self._tool("agent", "backup", str(self._path), *options)
-
-    def size_bytes(self) -> int:
-        total = 0
-        for directory, _, names in os.walk(self._path):
-            for name in names:
-                with suppress(FileNotFoundError):  # pruned meanwhile
-                    total += os.lstat(f"{directory}/{name}").st_size
-        return total
+        self.agent = self._tool("agent", "backup", str(self.path), *options)
 
     def wait_until_archived(self) -> None:
         """Wait until the archive has all entries that are applied now."""
@@ -65,11 +55,11 @@ class Backup:
         assert node.terminate() == 0, node.log_tail()
         self.wait_until_archived()
         self.agent.terminate()
-        self._tool("verify", "backup", "verify", str(self._path)).finish()
+        self._tool("verify", "backup", "verify", str(self.path)).finish()
         (index, _, _), rows = stored_state(node.data_dir)
         (spare,) = Cluster(self._cluster.directory / "restored", node_count=1).nodes
         config = f"--config={spare.directory / 'node.toml'}"
-        self._tool("restore", "restore", str(self._path), f"--at={index}", config).finish()
+        self._tool("restore", "restore", str(self.path), f"--at={index}", config).finish()
         _, restored = stored_state(spare.data_dir)
         assert restored == rows, f"the rows in {spare.data_dir} differ from those of node {node.node_id}"
         snapshots_count = self.agent.log_path.read_text().count("stored snapshot")

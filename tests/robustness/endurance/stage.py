@@ -23,7 +23,7 @@ from tests.robustness.consistency.stage import fork
 from tests.robustness.consistency.workload import Client
 from tests.robustness.endurance.backup import Backup
 from tests.robustness.endurance.faults import EnduranceFaults
-from tests.robustness.endurance.usage import DISK, MEMORY, SAMPLE_SECONDS, Usage, usage_of
+from tests.robustness.endurance.usage import DISK, MEMORY, SAMPLE_SECONDS, Usage, old_files_in, usage_of
 from tests.robustness.options import Options
 from tests.robustness.power.stage import LoopDisk, require_power_loss
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
@@ -155,7 +155,7 @@ class EnduranceStage(HostsStage):
             disk = {DISK: shutil.disk_usage(node.data_dir).used >> 20}
             self._usage.add(f"node {node.node_id}", usage_of(node.pid) | disk)
         self._usage.add("agent", usage_of(self._backup.agent.process.pid))
-        self._usage.add("archive", {DISK: self._backup.size_bytes() >> 20})
+        self._usage.add("archive", old_files_in(self._backup.path))
 
     def _scrape(self, node: NodeProcess) -> None:
         """Read a node's metrics as Prometheus would, so that a leak in the HTTP server shows too."""

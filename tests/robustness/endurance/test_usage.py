@@ -1,12 +1,13 @@
 """Tests leak detection."""
 
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.robustness.endurance.usage import DISK, FILES, MEMORY, SAMPLES_MIN, Usage, usage_of
+from tests.robustness.endurance.usage import DISK, FILES, MEMORY, SAMPLES_MIN, Usage, old_files_in, usage_of
 
 
 def measured(directory: Path, unit: str, amount_at: Callable[[int], int], count: int = 540) -> Usage:
@@ -49,3 +50,24 @@ def test_a_process_that_leaks_files_is_caught(tmp_path: Path) -> None:
     for descriptor in leaked:
         os.close(descriptor)
     assert any(line.endswith(FILES) for line in usage.leaks())
+
+
+@pytest.mark.parametrize(
+    ("age_seconds", "leaks"),
+    [
+        pytest.param(200, [], id="more writes"),
+        pytest.param(3600, ["archive grows from 11 to 19 old files"], id="pruning misses files"),
+    ],
+)
+def test_an_archive_leaks_only_if_its_files_grow_old(
+    tmp_path: Path, age_seconds: int, leaks: list[str]
+) -> None:
+    usage = Usage(tmp_path / "usage.csv")
+    log = tmp_path / "archive" / "log"
+    log.mkdir(parents=True)
+    for step in range(SAMPLES_MIN):
+        if step % 10 == 0:
+            (log / str(step)).touch()
+            os.utime(log / str(step), (0, time.time() - age_seconds))
+        usage.add("archive", old_files_in(log.parent))
+    assert usage.leaks() == leaks

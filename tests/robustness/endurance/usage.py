@@ -4,23 +4,27 @@ The measurements are divided into thirds. Caches and logs may fill during the fi
 above the second. A third's level is its lower quartile: flushes, snapshots and leadership raise the usage for
 a while, but only a leak raises its floor.
 
-The archive holds the last minutes of writes, so its size follows the write rate. If other programs slow the
-clients down during the second third, it seems to grow; usage.csv then shows that it had shrunk before.
+The archive holds the last minutes of writes, so its size follows the write rate and shows no leak. Its old
+files are counted instead: whatever pruning misses grows old.
 """
 
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 MEMORY, DISK, FILES, THREADS = "MB of memory", "MB on disk", "open files", "threads"
+OLD_FILES = "old files"
 SAMPLE_SECONDS = 5
 #: With fewer measurements, a third is shorter than the cycles in which logs and the archive are pruned.
 SAMPLES_MIN = 1200 // SAMPLE_SECONDS
 #: A level may grow by this fraction, plus a fixed amount per unit. A log grows and shrinks in 16 MB files.
 #: A node starts a pool of 8 threads when it first finds its disk slow.
 _GROWTH_PART = 0.05
-_SLACK = {MEMORY: 4, DISK: 16, FILES: 5, THREADS: 10}
+_SLACK = {MEMORY: 4, DISK: 16, FILES: 5, THREADS: 10, OLD_FILES: 5}
+#: Well past the archive's retention period. Only its fixed files and a few unchanged tables get this old.
+_OLD_SECONDS = 600
 
 
 class Usage:
@@ -73,6 +77,17 @@ def usage_of(pid: int) -> dict[str, int]:
         }
     except OSError, KeyError:
         return {}
+
+
+def old_files_in(directory: Path) -> dict[str, int]:
+    """Count the old files in a directory tree."""
+    limit = time.time() - _OLD_SECONDS
+    count = 0
+    for parent, _, names in directory.walk():
+        for name in names:
+            with suppress(FileNotFoundError):  # pruned meanwhile
+                count += (parent / name).lstat().st_mtime < limit
+    return {OLD_FILES: count}
 
 
 def _levels(amounts: Sequence[int]) -> list[int]:
