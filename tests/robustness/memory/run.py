@@ -66,7 +66,7 @@ class MemoryRun:
         node = self._cluster.wait_for_leader()
 
         def defragment() -> None:
-            reply = node.ask("RAFT", "DEFRAG", seconds_max=_SECONDS_MAX)
+            reply = self._call(node, b"RAFT DEFRAG\r\n")  # an outage of a busy node interrupts the wait
             assert isinstance(reply, int), f"RAFT DEFRAG: {reply}"
 
         self._under_load(node, defragment)

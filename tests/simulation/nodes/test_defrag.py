@@ -52,3 +52,20 @@ async def test_the_consistency_check_does_not_keep_the_old_files(
     assert await leader.call("RAFT", "DEFRAG") > 490_000
     assert sum(file.stat().st_size for file in leader.data_dir.glob("state/*.sst")) < 50_000
     await world.until(lambda: len(check.comparison.verified) == 3, "the check has passed")
+
+
+@pytest.mark.slow
+@scenario
+async def test_an_interrupted_wait_says_that_the_defragmentation_continues(world: World) -> None:
+    """An outage of the node ends the wait too."""
+    (node,) = await world.bootstrap("a")
+    await world.write(node)
+    operator = await node.connect()
+    operator.send([("CLIENT", "ID")])
+    client_id = await operator.receive(world.now + 10)
+    node.disk.slow(0.2)
+    operator.send([("RAFT", "DEFRAG")])
+    await world.until(lambda: world.logged("defrag"), "it has started")
+    assert await node.call("CLIENT", "UNBLOCK", client_id) == 1
+    assert str(await operator.receive(world.now + 10)).startswith("TRYAGAIN the defragmentation is still")
+    assert await node.call("RAFT", "DEFRAG") >= 0
