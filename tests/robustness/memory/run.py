@@ -65,11 +65,14 @@ class MemoryRun:
     def defrag(self) -> None:
         node = self._cluster.wait_for_leader()
 
-        def defragment() -> None:
-            reply = self._call(node, b"RAFT DEFRAG\r\n")  # an outage of a busy node interrupts the wait
+        def is_defragmented() -> bool:
+            reply = node.ask("RAFT", "DEFRAG", seconds_max=_SECONDS_MAX)
+            if "still in progress" in str(reply):  # an outage of a busy node interrupts the wait
+                return False
             assert isinstance(reply, int), f"RAFT DEFRAG: {reply}"
+            return True
 
-        self._under_load(node, defragment)
+        self._under_load(node, lambda: self._wait(is_defragmented, "the defragmentation"))
 
     def resync(self) -> None:
         """The load is on the other follower, which forwards it to the leader."""
