@@ -124,14 +124,18 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
     path = tmp_path / "archive"
 
     def leave_entry_on_killed_node() -> None:
-        assert cluster.wait_until_healthy().ask("SET", "only-there", b"x" * (32 << 10)) == b"OK"
+        leader = cluster.wait_until_healthy()
+        assert leader.ask("SET", "only-there", b"x" * (32 << 10)) == b"OK"
+        # The others keep some of these, so that the killed node needs no snapshot, which replaces its log.
+        for number in range(10):
+            assert leader.ask("SET", "later", number) == b"OK"
         cluster.wait_for_equal_digests()
         absent = cluster.followers()[0]
         absent.kill()
         hold_name = hashlib.sha256(cluster_archive.url.encode()).hexdigest()
         for node in cluster.awake():
             assert node.ask("RAFT", "BACKUP", "HOLD", cluster_archive.info.cluster_id, hold_name, 0) == b"OK"
-            node.ask("RAFT", "COMPACT")
+            node.ask("RAFT", "COMPACT", "KEEP", 5)
 
     def maybe_copy() -> bool:
         try:
