@@ -22,6 +22,14 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
         yield running
 
 
+def run_job(application: Application, library: str, number: int) -> None:
+    """Run a job from a new producer, because only the workers are under test."""
+    name = f"{library} at {application.url}"
+    assert ask(application.start_producer(library), number) == "ok", name
+    wait_until(lambda: number in application.jobs_done() or application.ended(), f"job of {name}")
+    assert application.ended() == [], name
+
+
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_temporary_loss_of_quorum(servers: RaftkvServers, tmp_path: Path) -> None:
@@ -34,23 +42,15 @@ def test_idle_workers_survive_a_temporary_loss_of_quorum(servers: RaftkvServers,
             for way in by_effort(ci=["standalone"], release=list(ways)):
                 application = stack.enter_context(Application(tmp_path, db=len(applications), **ways[way]))
                 application.start_worker(library)
+                # Workers that start together can starve the relay between the nodes, and cause an outage.
+                run_job(application, library, 1)
                 applications[library, way] = application
-
-        def run_job(number: int) -> None:
-            """Run a job from a new producer, because only the workers are under test."""
-            for (library, way), application in applications.items():
-                assert ask(application.start_producer(library), number) == "ok", (library, way)
-            for name, application in applications.items():
-                wait_until(
-                    lambda each=application: number in each.jobs_done() or each.ended(), f"job of {name}"
-                )
-            assert {name: each.ended() for name, each in applications.items() if each.ended()} == {}
-
-        run_job(1)
         servers.network.isolate(1)
         servers.network.isolate(2)
         time.sleep(OUTAGE_SECONDS)
         assert servers.cluster.leader() is None
         servers.network.restore()
         servers.cluster.wait_until_healthy()
-        run_job(2)
+        for (library, _), application in applications.items():
+            run_job(application, library, 2)
+        assert {name: each.ended() for name, each in applications.items() if each.ended()} == {}
