@@ -63,7 +63,10 @@ class StringValue:
                 return
             whole = self._read_whole()
             self._head = StringHead()
-            self.write(0, whole)
+            self._write_chunks(0, whole)
+        self._write_chunks(offset, part)
+
+    def _write_chunks(self, offset: int, part: bytes) -> None:
         done = 0
         while done < len(part):
             number, skipped = divmod(offset + done, CHUNK_BYTES)

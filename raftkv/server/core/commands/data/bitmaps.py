@@ -95,16 +95,17 @@ def _read_unit(words: list[bytes]) -> int:
 
 
 def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[tuple[int, int]]:
-    """Split the range of BITCOUNT or BITPOS into chunks. Return each chunk's bit offsets as [start, end).
+    """Split the range of BITCOUNT or BITPOS into chunks. Yield each chunk's bit offsets as [start, end).
 
     `first` and `last` are inclusive, and count from the end if negative. `unit` is 8 if they count bytes, and
     1 if they count bits.
     """
     count = 8 * string.length // unit
     step = 8 * _CHUNK_BYTES
-    first, last = (max(0, pos + count if pos < 0 else pos) for pos in (first, last))
+    first, last = [max(0, pos + count if pos < 0 else pos) for pos in (first, last)]
     end = min(last + 1, count) * unit
-    return ((low, min(low + step, end)) for low in range(first * unit, end, step))
+    for low in range(first * unit, end, step):
+        yield low, min(low + step, end)
 
 
 def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:

@@ -154,9 +154,9 @@ def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
     )
     common |= yield from _describe_producers(keyspace, report)
     if len(args) == 3:
-        first, last = (
+        first, last = [
             replies.of(stream.entries.at(rank)) if stream else None for rank in (0, len(stream) - 1)
-        )
+        ]
         return common | report.map(
             groups=len(stream.names.tagged(GROUPS_TAG)), first_entry=first, last_entry=last
         )
