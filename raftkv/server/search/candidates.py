@@ -10,6 +10,7 @@ from typing import Final
 
 from raftkv.server.core.keyspace.layout import next_prefix
 from raftkv.server.search import rows
+from raftkv.server.search.backlog import Numbers
 from raftkv.server.search.conditions import Condition, Near, Terms
 from raftkv.server.search.nearest import all_chunks
 from raftkv.server.search.reader import Reader, Steps
@@ -41,11 +42,23 @@ class Candidates:
     is_exact: bool
     #: True if the candidates are all documents except `numbers`.
     is_inverted: bool = False
+    #: Further documents that inverted candidates lack. None of them is in `numbers`.
+    ignored: Numbers | None = None
 
     def __contains__(self, number: bytes) -> bool:
-        return (number in self.numbers) != self.is_inverted
+        is_ignored = self.ignored is not None and number in self.ignored
+        return (number in self.numbers) != self.is_inverted and not is_ignored
+
+    def count_among(self, documents_count: int) -> int:
+        count = len(self.numbers)
+        return documents_count - count - len(self.ignored or ()) if self.is_inverted else count
+
+    def leave_out(self, ignored: Numbers) -> None:
+        """Exclude the `ignored` documents, which the caller has removed from `numbers`."""
+        self.ignored = ignored if self.is_inverted else None
 
     def intersect(self, other: Candidates) -> None:
+        """Keep the documents that `other` has too, apart from its `ignored` ones."""
         if self.is_inverted and other.is_inverted:
             self.numbers |= other.numbers
         elif self.is_inverted:

@@ -6,9 +6,11 @@ from raftkv.server.core.executor.runner import Runner
 from raftkv.server.core.keyspace import derived_work
 from raftkv.server.core.keyspace.cache import DerivedCache
 from raftkv.server.core.keyspace.observers import Observers
-from raftkv.server.search import aggregate, commands, documents, indexer, matching
+from raftkv.server.search import aggregate, backlog, commands, documents, indexer, outdated
+from raftkv.server.search.backlog import Listing, SharedListing
 from raftkv.server.search.indexer import Indexer
 from raftkv.server.search.matching import Search
+from raftkv.server.search.outdated import Outdated
 from raftkv.server.search.peer_cursors import PeerCursors
 from raftkv.server.search.reader import Reader
 from raftkv.server.search.vectors import Chunk
@@ -16,6 +18,7 @@ from raftkv.server.sharding import queries
 from raftkv.server.sharding.queries import ShardQueries
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 
+_BACKLOG = "unit/server/search/test_backlog.py"
 _BUGS = "unit/server/search/test_bugs.py"
 _CLIENTS = "unit/server/search/test_clients.py"
 _COSTS = "unit/server/search/test_costs.py"
@@ -36,7 +39,7 @@ MUTANTS = (
     ),
     Mutant(
         "documents_of_unserved_slots_are_found",
-        returning(matching, "sharding_of", None),
+        returning(outdated, "sharding_of", None),
         killed_by=f"{_SHARDS}::test_a_large_key_is_indexed_only_once_it_is_complete",
     ),
     Mutant(
@@ -91,13 +94,28 @@ MUTANTS = (
     ),
     Mutant(
         "query_uses_the_rows_of_stale_keys",
-        edited(Search._changed_keys, "if self._summary.stale_count:", "if False:"),
+        edited(Outdated._stale_keys, "if self._summary.stale_count:", "if False:"),
         killed_by=_MODEL,
     ),
     Mutant(
         "query_with_a_backlog_returns_expired_keys",
-        returning(Search, "_is_outdated", False),
+        returning(Outdated, "has", False),
         killed_by=f"{_COSTS}::test_query_does_not_list_a_backlog_of_expired_keys",
+    ),
+    Mutant(
+        "cached_listing_ignores_later_writes",
+        edited(backlog._changes_in, "if key.startswith(index.prefixes)", "if False"),
+        killed_by=f"{_BACKLOG}::test_listing_follows_the_changes",
+    ),
+    Mutant(
+        "walk_skips_a_new_document_among_expired_ones",
+        returning(Listing, "split_run", None),
+        killed_by=f"{_BACKLOG}::test_listing_follows_the_changes",
+    ),
+    Mutant(
+        "cached_listing_outlives_a_clock_reset",
+        edited(SharedListing.__init__, " or cached.now_ms > reader.now_ms", ""),
+        killed_by=f"{_BACKLOG}::test_keys_return_if_the_clock_is_reset",
     ),
     Mutant(
         "texts_are_upgraded_under_an_older_leader",
@@ -126,7 +144,7 @@ MUTANTS = (
     ),
     Mutant(
         "query_does_not_wait_for_a_due_expiry",
-        returning(Search, "_check_due_expiries", None),
+        returning(Outdated, "_check_due_expiries", None),
         killed_by=f"{_INDEXER}::test_query_waits_for_the_commit_of_an_expiry",
     ),
     Mutant(

@@ -1,9 +1,11 @@
 """Remembers the keys that the latest committed entries have changed, while a reader asks for them.
 
-The list is kept in one node's memory, and costs nothing without a reader. `feeds.recent_keys` uses it.
+The list is kept in one node's memory, and costs nothing without a reader. `feeds.recent_keys` uses it, and
+`search.backlog` keeps such a list for each index with many outdated keys.
 """
 
 from collections import deque
+from collections.abc import Callable
 from itertools import takewhile
 from typing import Final
 
@@ -17,14 +19,26 @@ _OBJECT_BYTES: Final = 100
 #: The recording stops once no reader has asked for this long.
 IDLE_MS: Final = 30_000
 
+#: Returns the items to remember of some stored rows, or None to stop the recording.
+Select = Callable[[Puts, Ownership | None], list[bytes] | None]
+
+
+def _served_keys(puts: Puts, ownership: Ownership | None) -> list[bytes]:
+    return [
+        row_key
+        for row_key in puts
+        if row_key[0] == layout.KEYS and not (ownership is not None and ownership.hides(row_key))
+    ]
+
 
 class RecentKeys:
-    def __init__(self) -> None:
+    def __init__(self, select: Select = _served_keys) -> None:
+        self._select = select
         self.is_recording = False
         self._asked_ms = 0
         #: All changes after this log index are known.
         self._first_index = 0
-        #: For each write to the store: the index of its last entry, and the changed rows of the `keys` table.
+        #: For each write to the store: the index of its last entry, and the selected items.
         self._changes: deque[tuple[int, list[bytes]]] = deque()
         self._size_bytes = 0
 
@@ -39,10 +53,21 @@ class RecentKeys:
         return list(takewhile(lambda each: each[0] > index, reversed(self._changes)))[::-1]
 
     def add(
-        self, index: int, now_ms: int, puts: Puts, ownership: Ownership | None, *, has_flush: bool
+        self,
+        index: int,
+        now_ms: int,
+        puts: Puts,
+        ownership: Ownership | None,
+        *,
+        has_flush: bool,
+        shares_count: int = 1,
     ) -> None:
-        """Record the rows `puts`, which have been stored for the entries up to `index`."""
-        self.is_recording = now_ms - self._asked_ms < IDLE_MS
+        """Record the rows `puts`, which have been stored for the entries up to `index`.
+
+        `shares_count` lists divide `BYTES_MAX` among them.
+        """
+        items = self._select(puts, ownership)
+        self.is_recording = items is not None and now_ms - self._asked_ms < IDLE_MS
         has_swap = any(row_key[0] == layout.DB_MAP for row_key in puts)
         # The keys of a slot that arrives may have changed in another shard.
         if has_flush or has_swap or layout.OWNED_SLOTS_ROW in puts or not self.is_recording:
@@ -50,18 +75,13 @@ class RecentKeys:
             self._size_bytes = 0
             self._first_index = index
             return
-        row_keys = [
-            row_key
-            for row_key in puts
-            if row_key[0] == layout.KEYS and not (ownership is not None and ownership.hides(row_key))
-        ]
-        if row_keys:
-            self._changes.append((index, row_keys))
-            self._size_bytes += _size_of(row_keys)
-        while self._size_bytes > BYTES_MAX:
+        if items:
+            self._changes.append((index, items))
+            self._size_bytes += _size_of(items)
+        while self._size_bytes > BYTES_MAX // shares_count:
             self._first_index, forgotten = self._changes.popleft()
             self._size_bytes -= _size_of(forgotten)
 
 
-def _size_of(row_keys: list[bytes]) -> int:
-    return sum(map(len, row_keys)) + _OBJECT_BYTES * (len(row_keys) + 1)
+def _size_of(items: list[bytes]) -> int:
+    return sum(map(len, items)) + _OBJECT_BYTES * (len(items) + 1)

@@ -10,7 +10,7 @@ import pytest
 from raftkv.engine.storage.state.closed import closed_state
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.resp.replies import OK, Simple
-from raftkv.server.search import candidates, indexer, matching, pieces, reader
+from raftkv.server.search import candidates, indexer, outdated, pieces, reader
 from tests.support.effort import by_effort, seeds
 from tests.support.keyspace.executor import check_rows, transaction
 from tests.support.keyspace.memory_rows import MemoryRows
@@ -56,7 +56,8 @@ def test_queries_agree_with_the_model(
         monkeypatch.setattr(indexer, "_STEP_KEYS_MAX", 7)
         monkeypatch.setattr(pieces, "TERMS_COUNT", 2)
         monkeypatch.setattr(candidates, "POSTINGS_MAX", 25)
-        monkeypatch.setattr(matching, "_OUTDATED_COUNT", 0)
+        monkeypatch.setattr(outdated, "_FEW_COUNT", 0)
+        monkeypatch.setattr(outdated, "_RUN_COUNT_MIN", 1)
         monkeypatch.setattr(reader, "_STEP_US", 10)
         monkeypatch.setattr(reader, "_BATCH_BYTES_MAX", 200)
     if seed % 2:

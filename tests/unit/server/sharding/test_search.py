@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.server.core.command_table import FIRST_STEP
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
-from raftkv.server.search import drops, indexer, matching, reader, rows
+from raftkv.server.search import drops, indexer, matching, outdated, reader, rows
 from raftkv.server.sharding import queries, query_links
 from raftkv.server.sharding.messages import Query, Request
 from raftkv.server.sharding.state import chunks
@@ -182,7 +182,7 @@ def test_queries_agree_with_the_model_while_slots_move(seed: int, monkeypatch: p
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1500)
     monkeypatch.setattr(indexer, "EAGER_BYTES_MAX", 300)
     monkeypatch.setattr(indexer, "_STEP_KEYS_MAX", 3)
-    monkeypatch.setattr(matching, "_OUTDATED_COUNT", seed % 2 * 64)
+    monkeypatch.setattr(outdated, "_FEW_COUNT", seed % 2 * 64)
     random = Random(seed)
     shards = Shards(2, nodes_count=1)
     assert shards.ask(2, *[f"FT.CREATE {name} {schema}" for name, schema in SCHEMAS.items()]) == [b"OK"] * 2
