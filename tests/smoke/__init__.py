@@ -1,1 +1,1 @@
-"""The few tests with real processes that `make test` runs."""
+"""The end-to-end tests of `make test`. CI also runs them on the compiled build and the installed wheel."""

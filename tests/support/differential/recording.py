@@ -16,11 +16,11 @@ import re
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftkv.server.core.command_table import WRITE
@@ -63,6 +63,26 @@ _EMPTY_REPLY: Final = re.compile(
         )*""",
     re.VERBOSE,
 )
+
+
+class Line(NamedTuple):
+    protocol: int
+    args: list[bytes]
+    request: str
+    outcome: str
+
+
+@cache
+def recorded() -> dict[str, list[Line]]:
+    """Return the lines of the recording, by the title of their case."""
+    cases = {}
+    for line in RECORDING.read_text().splitlines():
+        if line.startswith("#"):
+            lines = cases[line] = []
+        else:
+            request, _, outcome = line[2:].partition(ARROW)
+            lines.append(Line(int(line[0]), split_inline(request.encode()), request, outcome))
+    return cases
 
 
 def requests_in(lines: str) -> list[list[bytes]]:

@@ -4,23 +4,20 @@
 """
 
 import re
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 from raftkv.server.core.command_table import READ, WRITE, keys_of
 from raftkv.server.core.commands.specs import docs_of
 from raftkv.server.core.keyspace.layout import PAGE_TABLES
-from raftkv.server.core.resp.parser import split_inline
 from tests.support.differential.real_redis import NOW_MS, TABLE, answer
 from tests.support.differential.recorded_cases import CASES, LARGE_KEYS
 from tests.support.differential.recording import (
-    ARROW,
-    RECORDING,
     is_success,
     outcome_of,
+    recorded,
     reply_text,
     requests_in,
     state_of,
@@ -48,26 +45,6 @@ NOT_RECORDED = {
     "object.idletime": ("depends on the clock", "test_idle_time_is_since_the_last_use_on_this_node"),
     "object.freq": ("raftkv rejects it", "test_no_value_is_shared_and_no_access_counted"),
 }
-
-
-class Line(NamedTuple):
-    protocol: int
-    args: list[bytes]
-    request: str
-    outcome: str
-
-
-@cache
-def recorded() -> dict[str, list[Line]]:
-    """Return the lines of the recording, by the title of their case."""
-    cases = {}
-    for line in RECORDING.read_text().splitlines():
-        if line.startswith("#"):
-            lines = cases[line] = []
-        else:
-            request, _, outcome = line[2:].partition(ARROW)
-            lines.append(Line(int(line[0]), split_inline(request.encode()), request, outcome))
-    return cases
 
 
 def test_every_data_command_has_a_recorded_success() -> None:
