@@ -22,8 +22,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import rocksdict
 from greenlet import getcurrent
@@ -179,11 +178,20 @@ def _close_descriptor(descriptor: int, real: Any = os.close) -> None:
         real(descriptor)
 
 
+class _DiskUsage(NamedTuple):
+    """The compiled build checks that the result of `shutil.disk_usage` is a tuple."""
+
+    total: int
+    used: int
+    free: int
+
+
 def _disk_usage(path: Any, real: Any = shutil.disk_usage) -> Any:
     disk = current().process.disk
     if disk is None:
         return real(path)
-    return SimpleNamespace(total=disk.total_bytes, free=disk.available_bytes())
+    free_bytes = disk.available_bytes()
+    return _DiskUsage(disk.total_bytes, disk.total_bytes - free_bytes, free_bytes)
 
 
 def _look_up(host: str, port: int, **_options: object) -> list[Any]:
