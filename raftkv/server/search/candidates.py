@@ -140,23 +140,26 @@ class Finder:
     def _in_ranges(self, ranges: list[rows.Range], fields: list[list[Field]], *, is_exact: bool) -> _Finding:
         """Read the postings in `ranges`. For words, `fields` has the fields that count for each range."""
         index = self._index
+        reader = self._reader
         numbers: set[bytes] = set()
         for at, (first, end) in enumerate(ranges):
-            is_limited = bool(fields) and len(fields[at]) < len(index.text_fields)
-            mask = index.mask_of(fields[at]) if is_limited else 0
+            scanned = self._base + first, self._base + end, _FIRST_POSTINGS_COUNT
+            if not fields or len(fields[at]) >= len(index.text_fields):
+                for row_keys in reader.posting_keys(*scanned):
+                    if not self._maybe_add(numbers, [row_key[-NUMBER_BYTES:] for row_key in row_keys]):
+                        return all_documents()
+                    yield len(row_keys) + 1  # an empty batch has a cost too
+                continue
+            mask = index.mask_of(fields[at])
             is_exact &= mask < SHARED_TEXT_BIT
-            for batch in self._reader.postings(self._base + first, self._base + end, _FIRST_POSTINGS_COUNT):
-                kept = batch
-                if is_limited:
-                    contents = {content for _, content in batch}
-                    is_exact &= b"" not in contents  # the document is not upgraded
-                    contents = {
-                        each for each in contents if not each or rows.decode_frequency(each)[1] & mask
-                    }
-                    kept = [posting for posting in batch if posting[1] in contents]
-                if not self._maybe_add(numbers, [row_key[-NUMBER_BYTES:] for row_key, _ in kept]):
+            for batch in reader.postings(*scanned):
+                contents = {content for _, content in batch}
+                is_exact &= b"" not in contents  # the document is not upgraded
+                contents = {each for each in contents if not each or rows.decode_frequency(each)[1] & mask}
+                kept = [row_key[-NUMBER_BYTES:] for row_key, content in batch if content in contents]
+                if not self._maybe_add(numbers, kept):
                     return all_documents()
-                yield len(batch) + 1  # an empty batch has a cost too
+                yield len(batch) + 1
         return Candidates(numbers, is_exact)
 
     def _maybe_add(self, numbers: set[bytes], added: list[bytes]) -> bool:

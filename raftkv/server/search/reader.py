@@ -58,6 +58,9 @@ class Reader:
         self._held_bytes = 0
         self._reported_bytes = 0
         self._is_reading = True
+        #: False in a transaction or script. A plain read has no changes in memory, so its scans are the
+        #: store's own.
+        self._is_plain = isinstance(keyspace.rules, PlainRead)
 
     @property
     def is_due(self) -> bool:
@@ -110,6 +113,25 @@ class Reader:
         if (kept := self._kept.get((first, end))) is None:
             return self._read_postings(first, end, count)
         return self._replayed(kept)
+
+    def posting_keys(self, first: bytes, end: bytes, count: int) -> Iterator[list[bytes]]:
+        """Like `postings`, but faster again, for only the row keys."""
+        if not self._is_plain or (first, end) in self._kept:
+            for batch in self.postings(first, end, count):
+                yield [row_key for row_key, _ in batch]
+            return
+        while first < end:
+            if (stored := self._snapshot) is None:
+                row_keys = cast(SeekableScan, self.keyspace.rows.scan(first, end)).take_keys(count, end)
+            else:
+                stored.seek(first)
+                row_keys = stored.take_keys(count, end)
+            self.work_us += 15 + len(row_keys) / 2
+            yield row_keys
+            if len(row_keys) < count:
+                return
+            first = row_keys[-1] + b"\0"
+            count = min(4 * count, 2 * _BATCH_COUNT_MAX)
 
     def backward(self, prefix: bytes, suffix_bytes: int) -> Iterator[Rows]:
         """Yield lists with the small rows under `prefix`, last row first. Each key has `suffix_bytes` more.
@@ -247,7 +269,6 @@ class Reader:
             return reply
         if self._is_reading:
             self.get = self.keyspace.rows.view()
-            # The keyspace of a plain read has no changes in memory, so this is the store's own scan.
             stored = self.keyspace.rows.scan(layout.KEYS_FIRST, layout.DATA_END)
             self._snapshot = cast(SeekableScan, stored)
         return Sliced(_continued(work, grown_bytes))

@@ -29,6 +29,9 @@ class _Scan(Iterator[tuple[bytes, bytes]]):
     def take(self, count: int, end: bytes) -> list[tuple[bytes, bytes]]:
         return [found for found in islice(self, count) if found[0] < end]
 
+    def take_keys(self, count: int, end: bytes) -> list[bytes]:
+        return [row_key for row_key, _ in self.take(count, end)]
+
 
 class MemoryRows:
     """Keeps rows in a dict. Sorts them only when they are scanned."""

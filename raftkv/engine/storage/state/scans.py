@@ -139,6 +139,30 @@ class Scan(Iterator[tuple[bytes, bytes]]):
             began_ns = now_ns
         return rows
 
+    def take_keys(self, count: int, end: bytes) -> list[bytes]:
+        """See `SeekableScan`. Raises StorageFailure."""
+        row_keys = self._take_keys(count, end)
+        if len(row_keys) < count and (self._iterator is None or not self._iterator.valid()):
+            next(self, None)  # this tells an error from the end
+        return row_keys
+
+    def _take_keys(self, count: int, end: bytes) -> list[bytes]:
+        row_keys: list[bytes] = []
+        if (iterator := self._iterator) is None:
+            return row_keys
+        current_key = iterator.key  # faster than looking up the methods for each row
+        advance = iterator.next
+        began_ns = monotonic_ns()
+        for _ in range(count):
+            if (row_key := current_key()) is None or row_key >= end:
+                break
+            row_keys.append(row_key)
+            advance()
+            if (now_ns := monotonic_ns()) - began_ns > _SLOW_STEP_NS:
+                self._on_slow_step(row_key + b"\0", self._end, now_ns - began_ns)
+            began_ns = now_ns
+        return row_keys
+
     def _whole_row(self, row_key: bytes, first_part: bytes) -> bytes:
         """Read the current row's parts with this scan's iterator, since a lookup would see later writes."""
         try:

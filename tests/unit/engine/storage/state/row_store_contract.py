@@ -86,6 +86,8 @@ class RowStoreContract:
         for count, end, expected in ((9, b"\x03", 3), (2, b"\x03", 2), (9, b"\x01b", 1), (9, b"\x01c", 2)):
             scan.seek(b"\x01")
             assert scan.take(count, end) == rows[:expected]
+            scan.seek(b"\x01")
+            assert scan.take_keys(count, end) == [row_key for row_key, _ in rows[:expected]]
 
     def test_write_keeps_no_reference_to_its_arguments(self, store: RowStore) -> None:
         """Contract: the caller may change its dict and list afterwards."""

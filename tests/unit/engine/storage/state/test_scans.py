@@ -85,6 +85,8 @@ def test_store_closes_and_opens_again_while_scans_are_alive(path: Path) -> None:
         for _ in range(2):
             with pytest.raises(StorageFailure, match="the store was closed"):
                 next(lingering)
+        with pytest.raises(StorageFailure, match="the store was closed"):
+            lingering.take_keys(1, b"\x02")
     assert list(done) == []
     assert list(again.scan(b"\x01", None)) == ROWS
     again.close()
@@ -143,6 +145,8 @@ def test_scan_that_meets_a_corrupt_block_raises(path: Path) -> None:
     store = KvStore(path, create=False)
     with pytest.raises(StorageFailure, match="Corruption"):
         list(store.scan(b"\x01", None))
+    with pytest.raises(StorageFailure, match="Corruption"):
+        store.scan(b"\x01", None).take_keys(5000, b"\x02")
     with pytest.raises(StorageFailure, match="Corruption"):
         [store.get(b"\x01%06d" % n) for n in range(5000)]
     with pytest.raises(StorageFailure, match="Corruption"):
