@@ -10,10 +10,9 @@ from raftkv.server.json.commands import path_of
 from raftkv.server.json.documents import decode, encode, text_in
 from raftkv.server.json.path import Path, decode_along
 from raftkv.server.search.arguments import fail
-from raftkv.server.search.documents import Document, DocumentTooLarge, select
+from raftkv.server.search.documents import DocumentTooLarge, select
 from raftkv.server.search.reader import Reader
-from raftkv.server.search.schema import NUMERIC, TAG, Field, Index
-from raftkv.server.search.text import lower
+from raftkv.server.search.schema import NUMERIC, Field, Index
 from raftkv.server.search.values import Row, Several, Value, format_number
 
 #: The name under which RETURN and LOAD give the key itself.
@@ -44,19 +43,6 @@ class Wanted:
         if index.kind == layout.JSON:
             path = field.path if field else path_of(name) if name.startswith(b"$") else None
         return cls(name, shown, field, path)
-
-
-def sortable_value(index: Index, field: Field, document: Document) -> float | bytes | None:
-    """Return the value by which a NUMERIC, TAG or sortable TEXT field sorts, or None if it is missing."""
-    at = field.number
-    if field.kind == NUMERIC:
-        return numbers[0] if (numbers := document.numbers[at]) else None
-    if not (values := document.tags[at] if field.kind == TAG else document.texts[at]):
-        return None
-    first = values[0]
-    keeps_case = "SORTABLE" not in field.flags or "UNF" in field.flags or "CASESENSITIVE" in field.flags
-    keeps_case |= index.kind == layout.JSON  # as in Redis, such a field is always UNF
-    return lower(first) if isinstance(first, bytes) and not keeps_case else first
 
 
 def size_of(content: Content) -> int:

@@ -134,7 +134,9 @@ def _with_texts(document: Document, ranges: list[_Texts], words_count: int, *, i
     """Return a copy of `document` with the words in `ranges`, in the form of 0.2.0 if `is_old`."""
     values = list(document.values)
     for number in dict.fromkeys(number for number, _ in ranges[0]):
-        text = [None, *[b"".join([texts[number, position] for texts in ranges]) for position in _POSITIONS]]
+        stored = document.texts[number]
+        original = stored[0] if stored else None  # the order rows follow it
+        text = [original, *[b"".join([texts[number, at] for texts in ranges]) for at in _POSITIONS]]
         # No source has an empty digest, so no later write takes these words for those of its text.
         values[number] = text if is_old else [*text, b"", 0, 0]
     return Document(document.key, words_count, values)

@@ -9,14 +9,14 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.resp.replies import printable
 from raftkv.server.search import content
 from raftkv.server.search.arguments import Arguments, fail, refuse
-from raftkv.server.search.content import KEY_NAME, Wanted, sortable_value
-from raftkv.server.search.documents import Document
+from raftkv.server.search.content import KEY_NAME, Wanted
+from raftkv.server.search.documents import Document, sortable_value
 from raftkv.server.search.expressions import EXPRESSIONS_BYTES_MAX, compile_expression
 from raftkv.server.search.matching import First
 from raftkv.server.search.pipeline import Arrange, Evaluate, Group, Step
 from raftkv.server.search.reader import Reader, Steps
 from raftkv.server.search.reducers import parse_reducer
-from raftkv.server.search.schema import NUMERIC, TAG, TEXT, Index
+from raftkv.server.search.schema import NUMERIC, TAG, TEXT, Field, Index
 from raftkv.server.search.values import Row, formatted, size_of
 
 ARGUMENTS_MAX: Final = 4096
@@ -98,11 +98,17 @@ class Plan:
         is_replaced = any(each.shown == name and each.name != name for each in self.loaded)
         if field is None or is_replaced or name == SCORE_NAME:
             return None
-        # If the first of several selected values is null, a loaded value is null too, unlike the indexed one.
-        is_loaded = any(each.shown == name for each in self.loaded)
-        if is_loaded and self.index.kind == layout.JSON and not field.path.is_static:
+        if name not in self.implied and not self._loads_sortable_value(field):
             return None
         return First(arrange.end, field, is_descending, is_stable=True, has_more_keys=len(arrange.order) > 1)
+
+    def _loads_sortable_value(self, field: Field) -> bool:
+        """True if LOAD gives `field` the value by which the index sorts it."""
+        if self.index.kind == layout.HASH:
+            return field.kind == NUMERIC or self.index.keeps_case(field)
+        # If the first of several selected values is null, a loaded value is null too, unlike the indexed one.
+        # An array of strings is loaded as JSON text.
+        return field.kind == NUMERIC and field.path.is_static
 
     def _use(self, name: bytes) -> None:
         if name not in self._defined:
@@ -170,6 +176,19 @@ def _fail_unknown(name: bytes) -> None:
     fail(f"Property `{printable(name)}` not loaded nor in schema")
 
 
+def _tags_among(stored: list[Wanted], index: Index, dialect: int) -> list[tuple[bytes, int]] | None:
+    """Return the name and field number of each `stored` value. None unless documents have them as tags."""
+    tags = []
+    for wanted in stored:
+        field = wanted.field
+        if field is None or field.kind != TAG:
+            return None
+        if index.kind == layout.JSON and (dialect >= 3 or not field.is_extended):
+            return None
+        tags.append((wanted.shown, field.number))
+    return tags
+
+
 class Run:
     """One run of a `Plan`: call `add` for each match, and then `finish`."""
 
@@ -192,6 +211,8 @@ class Run:
                 is_whole_tag = field.kind == TAG and index.kind == layout.HASH
                 is_indexed = field.kind == NUMERIC or is_sortable or is_whole_tag
                 (self._indexed if is_indexed else self._stored).append(Wanted.of(index, name, name))
+        #: The names and field numbers of the `_stored` values, if documents have them all as their tags.
+        self._tags = None if plan.loads_all else _tags_among(self._stored, index, plan.dialect)
         self._results: Results = []
         #: The memory of the results.
         self.size_bytes = 0
@@ -202,26 +223,42 @@ class Run:
 
     def add_loaded(self, loaded: Row, row: Row) -> None:
         """Like `add`, given the result of `load`."""
-        row |= {each.shown: row[each.name] for each in self._stored if each.name in row}
+        if row:
+            row |= {each.shown: row[each.name] for each in self._stored if each.name in row}
         row |= loaded
         self.push(row, 0)
 
     def load(self, document: Document) -> Row:
         """Return the values of a match that the plan needs."""
-        plan = self._plan
-        typed: Row = {}
-        load = partial(
-            content.load, self._reader, plan.index, document.key, dialect=plan.dialect, typed=typed
-        )
-        loaded = (load(None) if plan.loads_all else {}) | (load(self._stored) if self._stored else {})
-        self._reader.hold(-content.size_of(loaded))  # the step that keeps the row counts it
-        row: Row = {**loaded, **typed}
+        row = self._tags_of(document)
+        if row is None:
+            row = self._load_stored(document.key)
         for wanted in self._indexed:
             field = wanted.field
-            value = document.key if field is None else sortable_value(plan.index, field, document)
+            value = document.key if field is None else sortable_value(self._plan.index, field, document)
             if value is not None:
                 row[wanted.shown] = value
         return row
+
+    def _tags_of(self, document: Document) -> Row | None:
+        """Return the `_stored` values without reading the key. None if `document` lacks one of them."""
+        if self._tags is None:
+            return None
+        row: Row = {}
+        for shown, at in self._tags:
+            if at in document.values[len(self._plan.index.fields) :]:  # it is among the non-strings
+                return None
+            if tags := document.tags[at]:
+                row[shown] = tags[0]
+        return row
+
+    def _load_stored(self, key: bytes) -> Row:
+        plan = self._plan
+        typed: Row = {}
+        load = partial(content.load, self._reader, plan.index, key, dialect=plan.dialect, typed=typed)
+        loaded = (load(None) if plan.loads_all else {}) | (load(self._stored) if self._stored else {})
+        self._reader.hold(-content.size_of(loaded))  # the step that keeps the row counts it
+        return {**loaded, **typed}
 
     def finish(self) -> Steps[Results]:
         for position, step in enumerate(self._steps, 1):

@@ -6,6 +6,7 @@ The model is built from the replies of KEYS, HGETALL and JSON.GET, and shares no
 import json
 import math
 import struct
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -38,6 +39,8 @@ class Fields:
     number: float | None
     words: list[str]
     vectors: list[list[float]]
+    #: The first values of `t` and `x`, as they are stored.
+    originals: dict[str, bytes]
 
     def distance(self, point: list[float]) -> float:
         """Return the squared distance of the nearest vector. It is exact, because all values are small."""
@@ -115,6 +118,7 @@ def hash_fields(stored: dict[bytes, bytes]) -> Fields | None:
         float(stored[b"n"]) if b"n" in stored else None,
         [word for word in stored.get(b"x", b"").decode().lower().split() if word != "the"],
         [list(struct.unpack("4f", stored[b"v"]))] if b"v" in stored else [],
+        {name: stored[name.encode()] for name in "tx" if name.encode() in stored},
     )
 
 
@@ -124,7 +128,10 @@ def json_fields(text: bytes) -> Fields | None:
     if (number := stored["o"].get("n")) == "no number":
         return None
     words = [word for word in stored.get("x", "").lower().split() if word != "the"]
-    return Fields([tag.lower() for tag in stored.get("t", [])], number, words, stored.get("v", []))
+    tags = stored.get("t", [])
+    firsts = {"t": tags[0] if tags else None, "x": stored.get("x")}
+    originals = {name: value.encode() for name, value in firsts.items() if value is not None}
+    return Fields([tag.lower() for tag in tags], number, words, stored.get("v", []), originals)
 
 
 def _leaf(random: Random, point: list[float] | None) -> tuple[str, Accepts]:
@@ -242,3 +249,48 @@ class RandomQuery:
         assert sorted(found) == sorted((key, each.tags) for key, each in matches.items() if each.tags), (
             self.request
         )
+
+
+class RandomStringQuery:
+    """A request for a page that is sorted by a tag or text, or for the number of matches with each value."""
+
+    def __init__(self, random: Random, index: str, *, folds_case: bool) -> None:
+        """`folds_case` says that the index sorts its strings in lower case."""
+        point = _point(random)
+        text, self._accepts = _condition(random, point, 1)
+        if random.random() < 0.5:
+            text, self._accepts = "*", lambda _each: True
+        self._name = name = random.choice("tx")
+        self._kind = random.choice(["search", "search", "aggregate", "loaded", "groups"])
+        self._folds_case = folds_case and self._kind != "loaded"
+        self._direction = direction = random.choice(["ASC", "DESC"])
+        self._offset = random.randrange(12)
+        page = f"LIMIT {self._offset} 2"
+        options = {
+            "search": f"NOCONTENT SORTBY {name} {direction} {page}",
+            "aggregate": f"LOAD 1 @__key SORTBY 2 @{name} {direction} {page}",
+            "loaded": f"LOAD 2 @__key @{name} SORTBY 2 @{name} {direction} {page}",
+            "groups": f"GROUPBY 1 @{name} REDUCE COUNT 0 AS count",
+        }[self._kind]
+        command = "FT.SEARCH" if self._kind == "search" else "FT.AGGREGATE"
+        params = "PARAMS", 2, "p", struct.pack("4f", *point)
+        self.request = request(command, index, text, "DIALECT", 2, *options.split(), *params)
+
+    def check(self, reply: Any, model: dict[bytes, Fields]) -> None:
+        """Assert that the RESP2 `reply` is right for the keys in `model`. Its rows must be dicts."""
+        assert isinstance(reply, list), (self.request, reply)
+        total, *results = reply
+        values = {key: self._value_of(each) for key, each in model.items() if self._accepts(each)}
+        if self._kind == "groups":
+            counts = {row[self._name.encode()]: int(row[b"count"]) for row in results}
+            assert counts == Counter(values.values()), self.request
+            return
+        keys = results if self._kind == "search" else [row[b"__key"] for row in results]
+        present = sorted(filter(None, values.values()), reverse=self._direction == "DESC")
+        expected = [*present, *[None] * (len(values) - len(present))][self._offset : self._offset + 2]
+        assert (total, [values[key] for key in keys]) == (len(values), expected), self.request
+        assert len(set(keys)) == len(keys), self.request
+
+    def _value_of(self, fields: Fields) -> bytes | None:
+        value = fields.originals.get(self._name)
+        return value.lower() if value and self._folds_case else value

@@ -1,5 +1,6 @@
 """Queries agree with a brute-force model, whatever the state of the index."""
 
+import re
 import tarfile
 from pathlib import Path
 from random import Random
@@ -18,6 +19,7 @@ from tests.support.workloads.search_model import (
     SCHEMAS,
     Fields,
     RandomQuery,
+    RandomStringQuery,
     hash_fields,
     json_fields,
     random_write,
@@ -68,8 +70,11 @@ def test_queries_agree_with_the_model(
     schemas = [f"{name} {schema}" for name, schema in SCHEMAS.items()]
     if seed % 3 == 1:  # the postings sort the numbers
         schemas = [schema.replace(" SORTABLE", "") for schema in schemas]
+    sorts_strings = seed % 6 in (0, 2, 5)
+    if sorts_strings:
+        schemas = [re.sub(r"(t TAG|x TEXT)", r"\1 SORTABLE", schema) for schema in schemas]
     replica = Indexed(*schemas, is_upgraded=not is_old)
-    paused: list[tuple[RandomQuery, Sliced, dict[bytes, Fields]]] = []
+    paused: list[tuple[RandomQuery | RandomStringQuery, Sliced, dict[bytes, Fields]]] = []
     paused_count = 0
     for round_number in range(by_effort(quick=25, ci=60)):
         if is_old and round_number == 12:
@@ -96,8 +101,9 @@ def test_queries_agree_with_the_model(
         paused_count += len(paused)
         paused.clear()
         model = model_of(replica, name)
-        for _ in range(8):
-            query = RandomQuery(random, name)
+        folds_case = sorts_strings and name == "h"
+        string_queries = [RandomStringQuery(random, name, folds_case=folds_case) for _ in range(3)]
+        for query in [*[RandomQuery(random, name) for _ in range(8)], *string_queries]:
             reply = replica.begin(query.request)
             if isinstance(reply, Sliced) and random.random() < 0.5:
                 paused.append((query, reply, model))
