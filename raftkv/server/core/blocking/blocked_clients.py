@@ -61,20 +61,22 @@ class Keys:
 Trigger = Literal["tick", "demand", "feed"] | Replicated | Keys
 
 
-@dataclass(slots=True, eq=False)
 class BlockedClient:
     """The record of one blocked client. Only `BlockedClients` changes it."""
 
-    session: Session
-    trigger: Trigger
-    #: When the command times out, by the monotonic clock. NEVER_NS if it has no timeout.
-    deadline_ns: int
-    #: Suspends and wakes the command. It is in a key's queue only if the trigger is `Keys`.
-    waiter: Waiter
-    #: True after the timeout or `unblock`, which may give an error. The client stays in its queues until its
-    #: command returns, because a pop may be in flight.
-    has_ended: bool = False
-    error: Error | None = None
+    __slots__ = ("deadline_ns", "error", "has_ended", "session", "trigger", "waiter")
+
+    def __init__(self, session: Session, trigger: Trigger, deadline_ns: int, waiter: Waiter) -> None:
+        self.session = session
+        self.trigger: Trigger = trigger
+        #: When the command times out, by the monotonic clock. NEVER_NS if it has no timeout.
+        self.deadline_ns = deadline_ns
+        #: Suspends and wakes the command. It is in a key's queue only if the trigger is `Keys`.
+        self.waiter = waiter
+        #: True after the timeout or `unblock`, which may give an error. The client stays in its queues until
+        #: its command returns, because a pop may be in flight.
+        self.has_ended = False
+        self.error: Error | None = None
 
 
 class BlockedClients:
