@@ -167,7 +167,7 @@ class IndexCheck:
             implied.documents_count += 1
             implied.words_count += document.words_count
             is_old = has_old_text(index, document)
-            if is_old and not may_be_old:
+            if is_old and not (may_be_old or self._is_stale(row_key)):
                 return "the upgrade of the search index has skipped this document"
             postings = postings_of(index, document, number)
             if any(get(base + posting) != content for posting, content in postings.items()):

@@ -17,6 +17,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.search import rows
 from raftkv.server.search.documents import DocumentTooLarge, Unindexable, extract
 from raftkv.server.search.schema import Index
+from raftkv.server.search.stems import Stems
 
 #: One step examines at most this many keys, for at most this long. Removing their postings takes longer.
 DROPPED_KEYS_MAX: Final = 1000
@@ -97,7 +98,7 @@ def _belongs(keyspace: Keyspace, index: Index, key: bytes, row: bytes | None) ->
         return False
     try:
         with keyspace.unlimited():
-            return extract(keyspace, index, key, row, keyspace.expiry_cutoff_ms) is not None
+            return extract(keyspace, index, key, row, keyspace.expiry_cutoff_ms, stems=Stems()) is not None
     except Unindexable:
         return False
     except DocumentTooLarge:

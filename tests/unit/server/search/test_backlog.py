@@ -104,6 +104,7 @@ def test_listing_follows_the_changes() -> None:
         ("DEL k7", [b"knew", b"kept"]),
     ]:
         write(replica, words)
+        assert replica.call(*SORTED.split(), "LIMIT", 0, 1) == [len(expected), expected[0]]
         assert replica.call(*SORTED.split()) == [len(expected), *expected]
     replica.time_ms = replica.executor.log_time_ms
     replica.clean_up()

@@ -11,7 +11,7 @@ import pytest
 from raftkv.engine.storage.state.closed import closed_state
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.resp.replies import OK, Simple
-from raftkv.server.search import candidates, indexer, outdated, pieces, reader
+from raftkv.server.search import candidates, indexer, outdated, pieces, reader, stems
 from tests.support.effort import by_effort, seeds
 from tests.support.keyspace.executor import check_rows, transaction
 from tests.support.keyspace.memory_rows import MemoryRows
@@ -57,6 +57,7 @@ def test_queries_agree_with_the_model(
         monkeypatch.setattr(indexer, "EAGER_BYTES_MAX", 100)
         monkeypatch.setattr(indexer, "_STEP_KEYS_MAX", 7)
         monkeypatch.setattr(pieces, "TERMS_COUNT", 2)
+        monkeypatch.setattr(stems, "_STEP_COUNT", 3)
         monkeypatch.setattr(candidates, "POSTINGS_MAX", 25)
         monkeypatch.setattr(outdated, "_FEW_COUNT", 0)
         monkeypatch.setattr(outdated, "_RUN_COUNT_MIN", 1)

@@ -5,18 +5,37 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.search import indexer, pieces
+from raftkv.server.core.command_table import Sliced
+from raftkv.server.search import documents, indexer, pieces, stems
 from tests.support.keyspace.executor import check_rows
 from tests.support.workloads.search_model import request
 from tests.unit.server.search.indexed import Indexed
 
 SCHEMA = "i SCHEMA x TEXT y TEXT WEIGHT 2 SORTABLE t TAG"
 TEXT = " ".join(f"w{number:02}" for number in range(50))
+STEMMED = " ".join(f"jump{number}a{ending}" for number in range(25) for ending in ("ing", "ed"))
 
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "TERMS_COUNT", 10)
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Make the analysis and comparison of texts take steps too. Return the sizes of the stemmer's inputs."""
+    monkeypatch.setattr(pieces, "_STEP_WORDS_COUNT", 60)
+    monkeypatch.setattr(stems, "_STEP_COUNT", 10)
+    stemmed: list[int] = []
+    stems_of = stems.stems_of
+
+    def counted(words: list[bytes]) -> Any:
+        stemmed.append(len(words))
+        return stems_of(words)
+
+    monkeypatch.setattr(stems, "stems_of", counted)
+    monkeypatch.setattr(documents, "stems_of", counted)
+    return stemmed
 
 
 def postings_per_entry(replica: Indexed, *words: object) -> list[int]:
@@ -26,6 +45,7 @@ def postings_per_entry(replica: Indexed, *words: object) -> list[int]:
         replica.propose(*([] if counts else [request(*words)]), time_ms=replica.time_ms)
         counts.append(sum(b"p\xff\xfe" in row_key for row_key in replica.proposed[-1][1].changes.puts))
         replica.commit()
+        assert replica.stale_count <= 1
         check_rows(replica)
     return [count for count in counts if count]
 
@@ -48,7 +68,7 @@ def test_no_entry_has_all_postings_of_a_long_text(removal: str, is_upgraded: boo
 def test_queries_are_right_between_pieces_and_under_a_new_leader() -> None:
     replica = Indexed(SCHEMA)
     replica.call("HSET", "k", "x", TEXT)
-    for _ in range(5):
+    for _ in range(4):
         assert replica.stale_count == 1
         assert replica.keys('w00 "w48 w49"') == ["k"]
         replica.executor.reload()
@@ -73,11 +93,75 @@ def test_writes_cannot_outrun_the_pieces() -> None:
     assert len(replica.keys("w49")) == 6
 
 
+def test_text_is_stemmed_once_and_in_steps(small_steps: list[int]) -> None:
+    replica = Indexed(SCHEMA, "j SCHEMA x TEXT")
+    replica.call("HSET", "k", "x", STEMMED)
+    replica.clean_up()
+    assert (max(small_steps), sum(small_steps)) == (10, 50)
+    assert replica.keys("jump7a") == replica.keys("jump7a", index="j") == ["k"]
+
+
+def test_query_stems_a_stale_text_in_steps(small_steps: list[int]) -> None:
+    replica = Indexed(SCHEMA)
+    replica.call("HSET", "k", "x", STEMMED)
+    assert replica.call("FT.INFO", "i")[b"num_docs"] == replica.stale_count == 1
+    sliced = replica.begin(request("FT.SEARCH", "i", "jump7a", "NOCONTENT"))
+    assert isinstance(sliced, Sliced)
+    assert sliced.run() == [1, b"k"]
+    assert max(small_steps) == 10
+
+
+def test_edit_computes_only_the_postings_of_changed_words(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = Indexed(SCHEMA)
+    postings_per_entry(replica, "HSET", "k", "x", TEXT)
+    counts = []
+
+    def counted(*args: Any, **options: Any) -> Any:
+        counts.append(len(postings := documents.postings_of(*args, **options)))
+        return postings
+
+    monkeypatch.setattr(indexer, "postings_of", counted)
+    assert postings_per_entry(replica, "HSET", "k", "x", f"{TEXT} w07 new") == [2]
+    assert counts == [1, 2]
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("job", ["backfill", "upgrade"])
+def test_background_job_takes_one_long_text_at_a_time(job: str) -> None:
+    replica = Indexed(is_upgraded=job == "backfill")
+    replica.apply(*[request("HSET", key, "x", STEMMED) for key in "ab"])
+    counts = postings_per_entry(replica, "FT.CREATE", *SCHEMA.split())
+    if job == "upgrade":
+        replica.upgrade()
+        counts = postings_per_entry(replica, "DEL", "other")
+    assert max(counts) == 10
+    assert sorted(replica.keys("jump24a")) == ["a", "b"]
+
+
+@pytest.mark.usefixtures("small_steps")
+def test_other_writes_do_not_restart_the_steps() -> None:
+    replica = Indexed(SCHEMA)
+    replica.call("HSET", "k", "x", STEMMED)
+    for count in range(40):
+        replica.call("HSET", "other", "x", "word " * (11 + count % 2))
+        replica.call("HINCRBY", "k", "t", 1)
+        replica.apply()
+    assert replica.stale_count == 0
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", range(3))
 def test_any_change_may_interrupt_the_pieces(seed: int) -> None:
     random = Random(seed)
-    words = [*TEXT.split(), "run", "runs", "running", *["long" * 32 + tail for tail in ("", "a", "b")]]
+    words = [
+        *TEXT.split(),
+        *STEMMED.split()[:20],
+        "run",
+        "runs",
+        "running",
+        *["long" * 32 + tail for tail in ("", "a", "b")],
+    ]
     replica = Indexed(SCHEMA, "j SCHEMA y TEXT NOSTEM INDEXEMPTY", is_upgraded=seed > 0)
     for round_number in range(60):
         if round_number == 30 and not seed:
@@ -95,15 +179,15 @@ def test_any_change_may_interrupt_the_pieces(seed: int) -> None:
     check_rows(replica)
 
 
-def test_each_index_divides_a_text_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pieces_share_one_division(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Indexed(SCHEMA, "j SCHEMA x TEXT")
     divided = []
-    ranges_of = pieces._ranges_of
+    divide = pieces._divide
 
     def counted(*args: Any) -> Any:
         divided.append(args)
-        return ranges_of(*args)
+        return divide(*args)
 
-    monkeypatch.setattr(pieces, "_ranges_of", counted)
+    monkeypatch.setattr(pieces, "_divide", counted)
     assert sum(postings_per_entry(replica, "HSET", "k", "x", TEXT)) == 100
-    assert len(divided) == 2 * 2  # the old and the new words
+    assert len(divided) == 2 * 2  # the write does the first piece, and cleanup entries the rest
