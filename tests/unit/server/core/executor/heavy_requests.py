@@ -361,6 +361,9 @@ class _FrozenScan(Iterator[tuple[bytes, bytes]]):
     def take(self, count: int, end: bytes) -> list[tuple[bytes, bytes]]:
         return [found for found in islice(self, count) if found[0] < end]
 
+    def take_keys(self, count: int, end: bytes) -> list[bytes]:
+        return [row_key for row_key, _ in self.take(count, end)]
+
     def __next__(self) -> tuple[bytes, bytes]:
         row_key = self._row_keys[next(self._positions)]
         return bytes(memoryview(row_key)), bytes(memoryview(self._rows[row_key]))
