@@ -103,9 +103,10 @@ def unchanged_text(lab: Lab, size: int) -> Times:
 def pages(lab: Lab, size: int) -> Times:
     """Sorted pages, a fuzzy word and a suffix, with a fixed vocabulary; and as many times ten HGETALLs."""
     items = [*_Texts(500).items(0, size), (size, "aardvark", "s0", 0)]
-    server = indexed(lab, _SCHEMA, _writes(items))
+    server = indexed(lab, _SCHEMA.replace("TAG", "TAG SORTABLE"), _writes(items))
     queries: list[tuple[str | int, ...]] = [
         ("FT.SEARCH", "*", "SORTBY", "price", "LIMIT", 500, 10),
+        ("FT.SEARCH", "*", "SORTBY", "shop", "DESC", "LIMIT", 500, 10),
         ("FT.AGGREGATE", "*", "LOAD", "*", "LIMIT", 0, 10),
         ("FT.AGGREGATE", "*", "LOAD", 1, "@body", "SORTBY", 2, "@price", "ASC", "MAX", 10),
         ("FT.SEARCH", "%aardvork%"),
