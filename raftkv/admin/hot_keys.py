@@ -3,14 +3,17 @@
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, as_map
 from raftkv.admin.shards.view import fetch_view
-from raftkv.admin.status import REPLY_SECONDS_MAX, fetch_group_status
+from raftkv.admin.status import fetch_group_status
 from raftkv.engine.config.addresses import parse_address
 from raftkv.server.monitoring.hot_keys import COUNT_MAX
+
+#: Longer than the timeout of a status request, because the node with the hot key is often the slowest.
+_REPLY_SECONDS_MAX: Final = 15.0
 
 
 @dataclass(slots=True)
@@ -57,7 +60,7 @@ async def sample_hot_keys(cluster: ClusterClient, seconds: int) -> Sample:
         if node in sample.failures:
             return None
         try:
-            return await cluster.on_node(node, "HOTKEYS", *words, seconds_max=REPLY_SECONDS_MAX)
+            return await cluster.on_node(node, "HOTKEYS", *words, seconds_max=_REPLY_SECONDS_MAX)
         except AdminError as failure:
             sample.failures[node] = str(failure)
             return None

@@ -73,7 +73,8 @@ def _show(sample: Sample, keys: list[bytes], seconds: int) -> None:
     from rich.text import Text
 
     if not keys:
-        sys.stdout.write(f"No key was used in {seconds} s.\n")
+        where = " on the nodes that could be sampled" if sample.failures else ""
+        sys.stdout.write(f"No key was used in {seconds} s{where}.\n")
         return
     table = Table(box=None, pad_edge=False)
     for column in ("CPU time", "share", "traffic", "share"):
