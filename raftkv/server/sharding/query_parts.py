@@ -85,7 +85,6 @@ class QueryParts(Component):
             else:  # the step can be repeated, whatever its outcome
                 respond(RequestFailed(reply.text if isinstance(reply, Error) else "invalid reply"))
 
-        self._group.ticker.on_input()
         self._writer.submit_command([DROP_KEYS.name, msgpack.encode(step)], 0, on_reply)
 
 
