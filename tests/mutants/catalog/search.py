@@ -16,6 +16,7 @@ from raftkv.server.search.reader import Reader
 from raftkv.server.search.vectors import Chunk
 from raftkv.server.sharding import queries
 from raftkv.server.sharding.queries import ShardQueries
+from raftkv.server.sharding.settings_sync import SettingsSync
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 
 _BACKLOG = "unit/server/search/test_backlog.py"
@@ -56,6 +57,11 @@ MUTANTS = (
         "drop_of_keys_ignores_a_migration",
         replaced(ShardQueries, "_covering", lambda _self, _index, served: sorted(served)),
         killed_by=f"{_SHARDS}::test_a_drop_deletes_the_keys_that_move_behind_its_cursor",
+    ),
+    Mutant(
+        "transaction_creates_an_index_that_a_shard_would_not_maintain",
+        returning(SettingsSync, "definitions_refusal", None),
+        killed_by=f"{_SHARDS}::test_a_nested_create_needs_cluster_version_3_in_all_shards",
     ),
     Mutant(
         "index_is_created_under_an_older_leader",

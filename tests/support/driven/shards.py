@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.engine.version import THIRD_CLUSTER_VERSION
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.monitoring.overview import Overview, assess_shard, overview_of
@@ -204,6 +205,19 @@ class Shards:
                 elif row_key[0] in (layout.EXPIRES, layout.FIELDS):
                     assert not ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET)
         assert sorted(owned) == list(range(SLOT_COUNT))
+
+
+def add_old_shard(shards: Shards) -> Cluster:
+    """Add shard 3, with a cluster version that stores no definitions."""
+    old = THIRD_CLUSTER_VERSION - 1
+    late = Cluster(2, group=3, shard=3, first_shard="127.0.0.1:7101", cluster_version=old)
+    late.cluster_versions = dict.fromkeys(late.nodes, old)
+    late.elect(1)
+    late.neighbors = shards.clusters
+    shards.clusters.append(late)
+    shards.run_until(lambda: shards.table(3).copied)
+    shards.run(1100)
+    return late
 
 
 def overview_in(shards: Shards, view: ClusterView, answers: dict[int, ClusterView]) -> Overview:

@@ -19,9 +19,9 @@ from raftkv.server.sharding.messages import CopyRequest, Request, Transfer
 from raftkv.server.sharding.state.migration import Release
 from raftkv.server.sharding.state.shared import SharedCopy, apply_copy, make_copy
 from tests.support.driven import repairs
-from tests.support.driven.cluster import Client, Cluster, single_node
+from tests.support.driven.cluster import Client, single_node
 from tests.support.driven.metrics import scraped
-from tests.support.driven.shards import Gate, Shards, texts
+from tests.support.driven.shards import Gate, Shards, add_old_shard, texts
 
 FEED = "{f}feed"
 CREATE = f"RAFT FEED CREATE {FEED}"
@@ -357,19 +357,6 @@ def test_a_copy_without_definitions_keeps_the_feeds() -> None:
     apply_copy(keyspace, SharedCopy(newer, rows, {}))
     assert layout.CONFIG_VERSION_ROW in keyspace.rows.puts
     assert keyspace.rows.get(layout.FEEDS_ROW) is not None
-
-
-def add_old_shard(shards: Shards) -> Cluster:
-    """Add shard 3, with a cluster version that stores no definitions."""
-    old = THIRD_CLUSTER_VERSION - 1
-    late = Cluster(2, group=3, shard=3, first_shard="127.0.0.1:7101", cluster_version=old)
-    late.cluster_versions = dict.fromkeys(late.nodes, old)
-    late.elect(1)
-    late.neighbors = shards.clusters
-    shards.clusters.append(late)
-    shards.run_until(lambda: shards.table(3).copied)
-    shards.run(1100)
-    return late
 
 
 @pytest.mark.slow

@@ -11,11 +11,11 @@ from raftkv.server.core.command_table import FIRST_STEP
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.search import drops, indexer, matching, outdated, reader, rows
 from raftkv.server.sharding import queries, query_links
-from raftkv.server.sharding.messages import Query, Request
+from raftkv.server.sharding.messages import Query, ReportRequest, Request
 from raftkv.server.sharding.state import chunks
 from raftkv.server.sharding.state.indexes import DropKeys
 from raftkv.server.sharding.state.obstacles import init_obstacles
-from tests.support.driven.shards import Gate, Shards
+from tests.support.driven.shards import Gate, Shards, add_old_shard
 from tests.support.effort import seeds
 from tests.support.workloads.search_model import (
     SCHEMAS,
@@ -381,6 +381,18 @@ def test_a_user_queries_only_the_indexes_of_its_keys() -> None:
     assert shards.ask(2, "AUTH u p", _COUNT, "FT._LIST") == [b"OK", [4], [b"i"]]
 
 
+@pytest.mark.slow
+def test_an_idle_shard_computes_its_part_under_its_lease() -> None:
+    shards = indexed(6, nodes_count=3)
+    other = shards.leader(2).group
+    shards.run_until(lambda: other.ticker.is_idle)
+    client = shards.leader(1).connect()
+    client.send(_COUNT)
+    shards.settle()
+    assert client.replies() == [[6]]
+    assert other.has_lease(other.clock.now_ns())
+
+
 # -- transactions -----------------------------------------------------------------------------------
 
 
@@ -414,6 +426,52 @@ def test_each_change_of_a_definition_reaches_all_shards() -> None:
     for number in shards.numbers:
         assert shards.ask(number, "FT._LIST", "FT.ALIASDEL other") == [[], "Alias does not exist"]
     shards.assert_clean()
+
+
+_CREATE: Final = "FT.CREATE new SCHEMA n NUMERIC"
+#: The ways to create an index that cannot wait for other shards.
+_NESTED_CREATES: Final[dict[str, list[str | list[bytes]]]] = {
+    "transaction": ["MULTI", _CREATE, "EXEC"],
+    "script": [request("EVAL", "return redis.call(unpack(ARGV))", 0, *_CREATE.split())],
+    "import": ["RAFT IMPORT BEGIN id source", f"RAFT IMPORT RUN id 5 {_CREATE}"],
+}
+
+
+@pytest.mark.parametrize(
+    "way",
+    ["transaction", *[pytest.param(each, marks=pytest.mark.slow) for each in ("script", "import")]],
+)
+def test_a_nested_create_needs_cluster_version_3_in_all_shards(way: str) -> None:
+    shards = Shards(nodes_count=1)
+    add_old_shard(shards)
+    refusal = str(shards.ask(1, *_NESTED_CREATES[way])[-1])
+    assert "in shard 3, search indexes in a sharded database need cluster version 3" in refusal
+    assert shards.ask(1, "FT._LIST") == [[]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", _NESTED_CREATES)
+def test_a_nested_create_reaches_all_shards(way: str) -> None:
+    shards = Shards(nodes_count=1)
+    shards.run(100)
+    assert shards.ask(1, *_NESTED_CREATES[way])[-1] in (b"OK", [b"OK"])
+    shards.run_until(lambda: shards.ask(2, "FT._LIST") == [[b"new"]])
+
+
+@pytest.mark.slow
+def test_create_waits_until_shard_1_has_heard_from_the_other_shards() -> None:
+    shards = Shards(2, nodes_count=1, is_initialized=False)
+    links = shards.leader(1).shard_links
+    links.holds = lambda asked: isinstance(asked, ReportRequest)
+    shards.init()
+    (refusal,) = shards.ask(1, *_NESTED_CREATES["transaction"])[-1]
+    assert "CLUSTERDOWN shard 2 has not reported its cluster version" in str(refusal)
+    client = shards.leader(2).connect()
+    client.send(_CREATE)
+    shards.run(300)
+    assert client.replies() == []
+    links.holds = lambda _asked: False
+    assert answer(shards, client) == [b"OK"]
 
 
 @pytest.mark.slow
