@@ -1,6 +1,5 @@
 """A sharded cluster as clients and operators see it: the slot map, redirects, migrations and errors."""
 
-import itertools
 import json
 from collections.abc import Callable
 
@@ -15,7 +14,6 @@ from raftkv.server.core.resp.replies import Reply
 from raftkv.server.core.session.session import Session
 from raftkv.server.sharding.state import chunks
 from raftkv.server.sharding.writer import StepWriter
-from tests.support.clock import MILLISECOND
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Gate, Shards, texts
 
@@ -179,18 +177,24 @@ def test_a_wrong_clock_can_be_ignored() -> None:
     assert shards.end_move(1) == ""
 
 
-def _chunk_in_flight_for_100_ms(monkeypatch: pytest.MonkeyPatch) -> tuple[Shards, Gate]:
+def _chunk_in_flight_for_100_ms(monkeypatch: pytest.MonkeyPatch, *, idle: list[int]) -> tuple[Shards, Gate]:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1, move_share_percent=20)
     shards.ask(1, "MSET {t}a 1 {t}b 1 {t}c 1")
+    for number in idle:  # otherwise, a driven clock counts all time as CPU time
+        monkeypatch.setattr(shards[number][1].clock, "cpu_ns", lambda: 0)
+    shards.run(100)
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
     shards.run(100)
     return shards, gate
 
 
-def test_a_migration_pauses_for_four_times_the_cpu_time_of_its_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    shards, gate = _chunk_in_flight_for_100_ms(monkeypatch)
+@pytest.mark.parametrize("idle", [[1], [2]], ids=["target", "source"])
+def test_a_saturated_leader_causes_a_pause_of_four_round_trips(
+    monkeypatch: pytest.MonkeyPatch, idle: list[int]
+) -> None:
+    shards, gate = _chunk_in_flight_for_100_ms(monkeypatch, idle=idle)
     gate.let_pass()
     shards.run(250)
     assert len(gate.passed) == 1
@@ -198,22 +202,10 @@ def test_a_migration_pauses_for_four_times_the_cpu_time_of_its_chunk(monkeypatch
     assert shards.owns(2, "t")
 
 
-def test_waiting_for_the_network_causes_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    shards, gate = _chunk_in_flight_for_100_ms(monkeypatch)
-    for number in shards.numbers:
-        monkeypatch.setattr(shards[number][1].clock, "cpu_ns", lambda: 0)
+def test_a_migration_between_idle_leaders_never_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    shards, gate = _chunk_in_flight_for_100_ms(monkeypatch, idle=[1, 2])
     gate.let_pass()
     assert shards.owns(2, "t")
-
-
-def test_a_busy_target_slows_the_migration(monkeypatch: pytest.MonkeyPatch) -> None:
-    shards, gate = _chunk_in_flight_for_100_ms(monkeypatch)
-    monkeypatch.setattr(shards[1][1].clock, "cpu_ns", lambda: 0)
-    readings = itertools.count(step=100 * MILLISECOND)
-    monkeypatch.setattr(shards[2][1].clock, "cpu_ns", lambda: next(readings))
-    gate.let_pass()
-    shards.run(250)
-    assert len(gate.passed) == 1
 
 
 @pytest.mark.parametrize(
