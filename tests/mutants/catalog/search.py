@@ -144,6 +144,11 @@ MUTANTS = (
         killed_by=f"{_PIECES}::test_queries_are_right_between_pieces_and_under_a_new_leader",
     ),
     Mutant(
+        "text_is_stored_without_its_stems",
+        edited(indexer._Progress.next_piece, "new is not None and self.stems.pending", "False"),
+        killed_by=f"{_PIECES}::test_text_is_stemmed_once_and_in_steps",
+    ),
+    Mutant(
         "expiry_floor_is_not_lowered",
         returning(Indexer, "_note_expiry", None),
         killed_by=_MODEL,
