@@ -18,7 +18,7 @@ from raftkv.raft.state import RaftState
 from raftkv.server.core.clients import context
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.sharding.queries import ShardQueries
-from raftkv.server.sharding.state import chunks
+from raftkv.server.sharding.state import chunks, feeds
 from raftkv.server.sharding.state.table import CopyPosition, Outgoing
 from tests.mutants.mutant import Mutant, combined, edited, replaced, returning, wrapped
 
@@ -109,6 +109,14 @@ MUTANTS = [
             failure="AssertionError: search: ",
         ),
         consistency=(f"{_MOVES}[consistency]", r"search: node \d+: "),
+    ),
+    Mutant(  # `shard_feeds` has the same bug for the deterministic tests
+        "migration_leaves_no_barrier_in_consistency",
+        edited(feeds.take_over, "handover.last_numbers.get(rule.id)", "0"),
+        killed_by="robustness/consistency/test_shards.py"
+        "::test_a_feed_keeps_its_order_while_its_shard_is_unreachable",
+        failure=r"feed \S+: the event ",
+        in_subprocesses=True,
     ),
     *_with_soak_tests(
         Mutant(

@@ -18,7 +18,7 @@ import itertools
 import random
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,7 +49,10 @@ _BLIND_FAULTS = (
     "cut deaf",
     "snapshot",
     "wipe",
+    "unreachable shard",
 )
+#: Shard 1 is unreachable until a slot has moved this often between the others.
+_UNREACHABLE_MOVES_COUNT = 4
 
 #: Polling intervals while a targeted fault is waiting for its step, and otherwise.
 _AIM_SECONDS = 0.01
@@ -95,6 +98,10 @@ class Operator:
         #: The number of canceled migrations, by reason.
         self.failures = Counter[str]()
         self.is_aiming = False
+        #: While this is set, only that slot moves, and never to shard 1.
+        self.shuttled_slot: int | None = None
+        #: The number of finished migrations of that slot between two other shards.
+        self.shuttled_count = 0
         #: Set after each poll.
         self.has_looked = asyncio.Event()
 
@@ -118,6 +125,12 @@ class Operator:
             else:
                 step = "copy" if target.shard.incoming == move else "start"
             yield step, move, [source.leader, target.leader]
+
+    def may_move_to(self, number: int, since: float) -> bool:
+        """True unless all shards were polled after the time `since`, and none migrates to this shard."""
+        looks = [look for look in self._looks.values() if look.time > since]
+        targets = [look.shard.outgoing.move.target for look in looks if look.shard.outgoing is not None]
+        return len(looks) < len(self._cluster.shards) or number in targets
 
     def note(self, text: str) -> None:
         """Append a line to `migrations.log`, with the clock of the history and that of the nodes' logs."""
@@ -169,11 +182,14 @@ class Operator:
                 else:
                     self._recorder.stats.moves_count += 1
                     self._just_finished[shard.number] = ended.move
+                    self.shuttled_count += shard.number != 1 and ended.move.slots[0][0] == self.shuttled_slot
 
     async def _begin_move(self, shard: ShardState, wire: AsyncWire) -> None:
-        if owned := [slot for slot in self._slots if _has_slot(shard, slot)]:
+        is_shuttling = self.shuttled_slot is not None
+        movable = [self.shuttled_slot] if is_shuttling else self._slots
+        if owned := [slot for slot in movable if _has_slot(shard, slot)]:
             slots = self._source.sample(owned, self._source.randint(1, min(2, len(owned))))
-            numbers = range(1, len(self._cluster.shards) + 1)
+            numbers = range(2 if is_shuttling else 1, len(self._cluster.shards) + 1)
             target = self._source.choice([number for number in numbers if number != shard.number])
             await _call(wire, "RAFT", "SHARD", "MOVE", target, *sorted(slots * 2))
 
@@ -188,21 +204,25 @@ class MigrationFaults(LocalFaults):
         recorder: Recorder,
         source: random.Random,
         *,
-        slots: Collection[int],
+        slots: Sequence[int],
         **options: Any,
     ) -> None:
         """Each text in the option `only` selects the kinds that contain it: "pause", "target at release"."""
         super().__init__(cluster.shard(1), relay, recorder, source, **options)
         self._sharded = cluster
+        self._first_slot = slots[0]
         self._operator = Operator(cluster, recorder, random.Random(source.getrandbits(64)), slots)
         #: The name of the active targeted fault.
         self._aimed_kind = ""
         self._kinds["snapshot"] = self._force_snapshot
+        self._kinds["unreachable shard"] = self._make_first_shard_unreachable
 
     @property
     def kinds(self) -> list[str]:
         aimed = itertools.starmap(_kind_of, itertools.product(_AIMED_FAULTS, _SIDES, STEPS))
-        kinds = (*aimed, *_BLIND_FAULTS)
+        kinds = [*aimed, *_BLIND_FAULTS]
+        if len(self._sharded.shards) < 3:  # slots must move between two other shards
+            kinds.remove("unreachable shard")
         return [kind for kind in kinds if not self._only or any(text in kind for text in self._only)]
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -213,6 +233,9 @@ class MigrationFaults(LocalFaults):
             while not stop.is_set() and not operating.done():
                 left = left or self._source.sample(self.kinds, len(self.kinds))
                 await self._idle(stop)
+                await self._recorder.may_send.wait()  # a fault shows nothing while the clients are paused
+                if stop.is_set():
+                    break
                 if left[-1] in _BLIND_FAULTS:
                     self._cluster = self._source.choice(self._sharded.shards)
                     await self._kinds[left.pop()]()
@@ -275,6 +298,33 @@ class MigrationFaults(LocalFaults):
                 await asyncio.to_thread(leader.ask, "RAFT", command)
         victim.start()
         self._recorder.end_fault()
+
+    async def _make_first_shard_unreachable(self) -> None:
+        """Cut the other shards' links to shard 1, while a slot moves back and forth between them.
+
+        Their events for a feed in shard 1 pile up. Those of the slot alternate between their outboxes, so
+        only barriers keep them in order, whichever shard delivers first.
+        """
+        operator = self._operator
+        nodes = self._sharded.shard(1).nodes
+        operator.shuttled_slot = self._first_slot
+        since = time.monotonic()
+        await self._wait_for_operator(lambda: not operator.may_move_to(1, since), "no slot moves to shard 1")
+        self._begin("unreachable shard", nodes)
+        self._relay.cut([Link(UNNAMED, node.node_id) for node in nodes], notifies_sender=True)
+        count = operator.shuttled_count + _UNREACHABLE_MOVES_COUNT
+        await self._wait_for_operator(
+            lambda: operator.shuttled_count >= count, "a slot moves without shard 1"
+        )
+        self._relay.heal()
+        operator.shuttled_slot = None
+        self._recorder.end_fault()
+
+    async def _wait_for_operator(self, condition: Callable[[], bool], what: str) -> None:
+        deadline = time.monotonic() + _STUCK_SECONDS
+        while not condition():
+            assert time.monotonic() < deadline, f"not within {_STUCK_SECONDS:g} s: {what}"
+            await asyncio.sleep(_LOOK_SECONDS)
 
     def _begin(self, kind: str, victims: Sequence[NodeProcess]) -> None:
         super()._begin(self._aimed_kind or kind, victims)

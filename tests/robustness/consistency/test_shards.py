@@ -37,3 +37,10 @@ def test_no_fault_at_a_migration_step_breaks_a_guarantee(
 def test_writes_during_a_migration_reach_the_target(workload: str, tmp_path: Path) -> None:
     """Leader transfers hardly interrupt the clients, so many writes hit rows that were already copied."""
     soak(tmp_path, f"{workload} --shards 2 --seconds 45 --only transfer")
+
+
+def test_a_feed_keeps_its_order_while_its_shard_is_unreachable(tmp_path: Path) -> None:
+    """Otherwise, events are delivered so soon that a migration could hardly reorder them."""
+    output = soak(tmp_path, "consistency --shards 3 --seconds 0", only=["unreachable shard"])
+    assert "changes once and in order" in output
+    assert "was restored" in output
