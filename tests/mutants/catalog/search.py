@@ -149,6 +149,11 @@ MUTANTS = (
         killed_by=f"{_PIECES}::test_text_is_stemmed_once_and_in_steps",
     ),
     Mutant(
+        "text_that_keeps_changing_blocks_the_stale_keys",
+        edited(Indexer._index_stale_keys, "if self._progress.is_overtaken:", "if False:"),
+        killed_by=f"{_PIECES}::test_text_that_keeps_changing_holds_up_no_other_key",
+    ),
+    Mutant(
         "expiry_floor_is_not_lowered",
         returning(Indexer, "_note_expiry", None),
         killed_by=_MODEL,

@@ -145,3 +145,23 @@ def test_listing_that_does_not_fit_fails_no_query(removal: str, monkeypatch: pyt
     replica = with_backlog(removal)
     assert replica.keys("@t:{old|kept}") == ["kept"]
     assert replica.call(*ALL.split())[0] == (1 if removal.startswith("PEXPIRE") else COUNT + 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change",
+    [
+        f"FLUSHDB; FT.CREATE {SCHEMA}",
+        f"FT.DROPINDEX i; FT.CREATE {SCHEMA}",
+        f"SWAPDB 0 1; FT.CREATE {SCHEMA}",
+        "FT.ALTER i SCHEMA ADD other TAG",
+    ],
+)
+def test_listing_is_not_used_for_the_next_index(change: str) -> None:
+    replica = with_backlog("PEXPIRE {} 5")
+    assert replica.call(*SORTED.split()) == [1, b"kept"]
+    assert replica.executor.keyspace.journals
+    for words in f"{change}; HSET k7 n 7; HSET kept n 8".split(";"):
+        write(replica, words)
+    for _ in range(2):
+        assert replica.call(*SORTED.split()) == [2, b"k7", b"kept"]

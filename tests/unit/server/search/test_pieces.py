@@ -191,3 +191,27 @@ def test_pieces_share_one_division(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "_divide", counted)
     assert sum(postings_per_entry(replica, "HSET", "k", "x", TEXT)) == 100
     assert len(divided) == 2 * 2  # the write does the first piece, and cleanup entries the rest
+
+
+@pytest.mark.usefixtures("small_steps")
+@pytest.mark.parametrize("edit", ["append", "replace"])
+@pytest.mark.parametrize("job", ["removal", pytest.param("backfill", marks=pytest.mark.slow)])
+def test_text_that_keeps_changing_holds_up_no_other_key(edit: str, job: str) -> None:
+    replica = Indexed("i PREFIX 1 busy SCHEMA x TEXT")
+    other: tuple[object, ...] = ("FT.CREATE", "j", "PREFIX", 1, "other", "SCHEMA", "x", "TEXT")
+    replica.apply(*[request("HSET", f"other{number}", "x", TEXT) for number in range(2)])
+    if job == "removal":
+        replica.call(*other)
+        replica.clean_up()
+        other = ("DEL", "other0", "other1")
+    for count in range(50):
+        text = STEMMED + " more" * count if edit == "append" else STEMMED.replace("jump", f"run{count}x")
+        replica.call("HSET", "busy", "x", text)
+        if count == 2:
+            replica.call(*other)
+        replica.apply()
+    info = replica.call("FT.INFO", "j")
+    assert (replica.stale_count, info[b"num_docs"]) == (1, 0 if job == "removal" else 2)
+    assert replica.keys(text.split()[-1]) == ["busy"]
+    replica.clean_up()
+    check_rows(replica)
