@@ -73,6 +73,27 @@ def test_the_cache_has_all_types_and_survives_a_failover(
     cluster.restart()
 
 
+def test_a_cluster_client_waits_for_a_quorum(cluster: LocalCluster, r: redis.Redis, recipes: Any) -> None:
+    r.set("{svc}/a", "1")
+    leader = cluster.leader()
+    followers = [node for node in cluster.nodes if node is not leader]
+    errors: list[Exception] = []
+
+    def end_outage(error: Exception) -> None:
+        if not errors:
+            errors.append(error)
+            cluster.restart(*followers)
+
+    options = {"decode_responses": True, "retry": Retry(NoBackoff(), 0), "socket_timeout": SECONDS_MAX}
+    with redis.RedisCluster(leader.host, leader.cluster_port, **options) as client:
+        updates = recipes.snapshots(client, "{svc}:feed", "{svc}/")
+        assert next(updates) == {"{svc}/a": "1"}
+        for node in followers:
+            node.kill()
+        recipes.print = end_outage
+        wait_until(lambda: next(updates) == {"{svc}/a": "1"} and errors, "the watcher is back")
+
+
 def test_an_instance_registers_again_after_its_key_has_expired(r: redis.Redis, recipes: Any) -> None:
     addresses = recipes.addresses(r, "api")
     assert next(addresses) == []
