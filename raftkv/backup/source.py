@@ -181,6 +181,12 @@ class Download:
             raise AdminError("the snapshot download was canceled")
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
+    async def keep_alive(self, manifest: Manifest) -> None:
+        """Read one byte, because the node deletes a snapshot that nobody reads."""
+        name = next(file.name for file in manifest.files if file.size_bytes)
+        with contextlib.suppress(AdminError):  # if the snapshot is gone, `read` reports that
+            await self._read_part(name, 0, 1)
+
     async def end(self, *outcome: str) -> None:
         """Have the node delete the snapshot that it took for this download.
 

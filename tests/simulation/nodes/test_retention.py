@@ -1,14 +1,18 @@
 """A follower that was down catches up from the log, which the other nodes retain while they have space."""
 
 import asyncio
+import signal
 import time
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final
 
 import pytest
 
 from raftkv.backup import archiver, source
 from raftkv.engine.group import log_holds
+from raftkv.engine.snapshots import backups
 from raftkv.engine.storage.state import snapshots
+from raftkv.raft.types import Entry
 from tests.support.simulator.disk import outside
 from tests.support.simulator.machine import Machine
 from tests.support.simulator.world import World, scenario
@@ -117,6 +121,30 @@ async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
     await store(world, node, 1)
     await asyncio.sleep(2.5)
     assert node.engine.retention.first_index <= index + 1
+    assert (await world.wait(agent)).returncode == 0
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_backup_keeps_its_snapshot_while_the_preceding_log_is_archived(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Times are scaled down so that archiving the log outlasts the node's patience with an idle client."""
+    monkeypatch.setattr(backups, "_LIMITS", replace(backups._LIMITS, abandon_ms=1000))
+    monkeypatch.setattr(archiver, "_RENEWAL_SECONDS", 0.2)
+
+    async def read_slowly(*arguments: Any) -> list[Entry] | None:
+        await asyncio.sleep(1.5)
+        return await source.read_entries(*arguments)
+
+    monkeypatch.setattr(archiver, "read_entries", read_slowly)
+    (node,) = await world.bootstrap("a")
+    await world.write(node)
+    agent = world.spawn("backup", world.path / "archive", "--follow", "--snapshot-every=2s", node=node)
+    await world.event(text="stored snapshot")
+    await world.event(text="stored snapshot")  # only this one has a preceding log
+    assert world.logged(text="the client stopped reading") == []
+    agent.send_signal(signal.SIGTERM)
     assert (await world.wait(agent)).returncode == 0
 
 
