@@ -89,13 +89,14 @@ def _requests(tag: str) -> Iterator[tuple[str, str]]:
         kinds = ("list", "set", "integers", "zset", "hash", "fields")
         yield "PING", "; ".join(f"OBJECT ENCODING @{size}-{kind}" for kind in kinds)
     vector = "VECTOR HNSW 8 TYPE INT8 DIM 2 DISTANCE_METRIC L2 M 4"
-    fields = f"x TEXT WEIGHT 2 t TAG SEPARATOR | n NUMERIC SORTABLE g GEO v {vector}"
+    fields = f"x TEXT WEIGHT 2 t TAG SEPARATOR | SORTABLE n NUMERIC SORTABLE g GEO v {vector}"
     yield (
         f"""HSET @doc:1 x running␣dogs t a|b n 2 g 13.4,52.5 v ab; HSET @doc:2 x the␣dog n -1 v zz;
         FT.CREATE @index PREFIX 1 @doc: STOPWORDS 1 the SCHEMA {fields}; FT.ALIASADD @alias @index;
         PEXPIREAT @doc:2 {_EXPIRES_MS}; HSET @doc:3 x dog padding {_LONG * 4}; DEL @doc:3""",
         """FT.SEARCH @alias run NOCONTENT; FT.SEARCH @index dog NOCONTENT;
         FT.SEARCH @index * SORTBY n DESC NOCONTENT; FT.SEARCH @index * SORTBY n NOCONTENT;
+        FT.SEARCH @index * SORTBY t NOCONTENT;
         FT.SEARCH @index ⁜t:{b}␣⁜n:[1␣2]␣⁜g:[13␣52␣99␣km] NOCONTENT DIALECT 2;
         FT.SEARCH @index *=>[KNN␣1␣⁜v␣$v] PARAMS 2 v yy NOCONTENT DIALECT 2;
         HSET @doc:1 x cats t c; FT.SEARCH @index cat|dog SORTBY n NOCONTENT""",
