@@ -1,7 +1,7 @@
 """What a node remembers about the outdated documents of an index, so that its queries share one listing.
 
 After a mass expiry or deletion, background work needs a while to remove the documents. A `Listing` has their
-numbers as of one log index, in a bit each. The node caches the latest one, and keeps a journal of the rows
+numbers as of one log index, one bit for each. The node caches the latest one, and keeps a journal of the rows
 that are stored afterward. The next query copies the listing, and examines only the keys in that journal.
 """
 
@@ -69,7 +69,7 @@ class Numbers:
 
 @dataclass(slots=True)
 class Listing:
-    """Outdated documents of one index. What it says is exact for the rows at `log_index`, and `now_ms`."""
+    """Outdated documents of one index. It is exact for the rows at `log_index`, at the time `now_ms`."""
 
     log_index: int
     now_ms: int

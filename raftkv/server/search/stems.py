@@ -6,7 +6,7 @@ from raftkv.server.search.text import stems_of
 
 #: One step stems this many words.
 _STEP_COUNT: Final = 4000
-#: This is more than one key needs, so the stems of texts that have been replaced are forgotten here.
+#: No key needs this many stems. If more are known, some are of replaced texts, and all are forgotten.
 _KNOWN_COUNT_MAX: Final = 60_000
 
 

@@ -64,7 +64,7 @@ class RecentKeys:
     ) -> None:
         """Record the rows `puts`, which have been stored for the entries up to `index`.
 
-        `shares_count` lists divide `BYTES_MAX` among them.
+        `shares_count` is the number of lists that share `BYTES_MAX` equally.
         """
         items = self._select(puts, ownership)
         self.is_recording = items is not None and now_ms - self._asked_ms < IDLE_MS
