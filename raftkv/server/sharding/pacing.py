@@ -28,6 +28,8 @@ _SATURATED_SHARE: Final = 0.6
 _AVERAGED_NS: Final = 50_000_000
 #: A chunk grows to at most this many times `CHUNK_BYTES`.
 _SCALE_MAX: Final = 8
+#: A chunk that takes longer is too large for the network, or for the indexes of the target.
+_ROUND_TRIP_NS_MAX: Final = 500_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,7 @@ def next_scale(scale: int, source: Usage, target: Usage, *, round_trip_ns: int) 
     """Return the size of the next chunk as a multiple of `CHUNK_BYTES`. The last one had `scale`."""
     cpu_ns = source.cpu_ns + target.cpu_ns
     waited_ns = round_trip_ns - cpu_ns
-    if source.load_percent or target.load_percent or waited_ns < cpu_ns // 4:
+    has_load = source.load_percent > 0 or target.load_percent > 0
+    if has_load or waited_ns < cpu_ns // 4 or round_trip_ns > _ROUND_TRIP_NS_MAX:
         return max(1, scale // 2)
     return min(_SCALE_MAX, scale * 2) if waited_ns > cpu_ns else scale
