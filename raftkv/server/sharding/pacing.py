@@ -29,7 +29,7 @@ _AVERAGED_NS: Final = 50_000_000
 #: A chunk grows to at most this many times `CHUNK_BYTES`.
 _SCALE_MAX: Final = 8
 #: A chunk that takes longer is too large for the network, or for the indexes of the target.
-_ROUND_TRIP_NS_MAX: Final = 500_000_000
+_ROUND_TRIP_NS_MAX: Final = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True)

@@ -112,8 +112,8 @@ def test_a_large_chunk_shrinks_under_load_or_if_it_hardly_waits() -> None:
     assert next_scale(8, Usage(90 * MILLISECOND, 0), IDLE, round_trip_ns=100 * MILLISECOND) == 4
 
 
-def test_a_chunk_that_takes_a_second_shrinks() -> None:
-    assert next_scale(8, IDLE, IDLE, round_trip_ns=1000 * MILLISECOND) == 4
+def test_a_chunk_that_takes_over_a_second_shrinks() -> None:
+    assert next_scale(8, IDLE, IDLE, round_trip_ns=1500 * MILLISECOND) == 4
 
 
 def test_an_election_during_a_chunk_causes_no_long_pause() -> None:
