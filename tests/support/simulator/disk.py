@@ -169,7 +169,7 @@ def _perform(path: str, *operations: Operation) -> None:
 
 
 class Database:
-    """Wraps an `Rdict`. Its files depend only on the calls: a write waits for the flush that it causes."""
+    """Wraps an `Rdict`. Its files depend only on the calls: each waits for the work that it causes."""
 
     def __init__(self, path: str, options: Options, *families: Any, **access: Any) -> None:
         self._is_writable = not access
@@ -215,14 +215,20 @@ class Database:
         if not options.disable_wal:
             _perform(self._path, "write")
         self._real.write(batch, options)
-        while self._is_flushing():
+        self._wait_for_threads()
+
+    def _wait_for_threads(self) -> None:
+        """RocksDB's threads delete obsolete files even after `flush` or `compact_range` has returned."""
+        while self._is_working():
             outside(time.sleep, 0.001)
 
-    def _is_flushing(self) -> bool:
-        """True while a real thread flushes a full memtable, or is about to. It creates and deletes files."""
+    def _is_working(self) -> bool:
+        """True while a real thread flushes or compacts, or is about to flush a full memtable."""
         value = self._real.property_int_value
         is_pending = value("rocksdb.mem-table-flush-pending") and not value("rocksdb.background-errors")
-        return bool(is_pending or value("rocksdb.num-running-flushes"))
+        return bool(
+            is_pending or value("rocksdb.num-running-flushes") or value("rocksdb.num-running-compactions")
+        )
 
     def flush_wal(self, sync: bool) -> None:
         """If `sync` is set, make earlier writes durable, but not those issued during the call."""
@@ -238,11 +244,13 @@ class Database:
     def flush(self) -> None:
         _perform(self._path, "write", "sync")
         self._real.flush()
+        self._wait_for_threads()
         self._find_wal()
 
     def compact_range(self, *args: Any) -> None:
         _perform(self._path, *OPERATIONS)
         self._real.compact_range(*args)
+        self._wait_for_threads()
         self._find_wal()
 
     def set_options(self, options: dict[str, str]) -> None:
@@ -252,6 +260,7 @@ class Database:
     def create_checkpoint(self, path: str) -> None:
         _perform(self._path, "write", "sync")
         Checkpoint(self._real).create_checkpoint(path)
+        self._wait_for_threads()
 
     def close(self) -> None:
         if self not in self._process.resources:
