@@ -234,3 +234,9 @@ def test_a_feed_and_an_index_follow_a_slot_to_another_shard() -> None:
     assert replies[0][0] == 3
     assert [each for each in replies if isinstance(each, str)] == []
     shards.assert_clean()
+
+
+def test_a_timeout_that_rounds_up_to_2_to_the_63_ms_is_refused() -> None:
+    """The compiled build rounds an integer before it compares it with a float."""
+    (reply,) = three_nodes()[1].connect_standalone().ask("BLPOP k 9223372036854775")
+    assert str(reply) == "ERR timeout is out of range"

@@ -65,7 +65,7 @@ def read_pop(args: list[bytes]) -> BlockingPop:
 
 def _read_timeout(text: bytes) -> int:
     timeout_ms = 1000 * read_score(text, Error("ERR timeout is not a float or out of range"))
-    if timeout_ms > INT64_MAX:
+    if timeout_ms >= float(INT64_MAX):  # which rounds up to 2^63
         raise CommandError(Error("ERR timeout is out of range"))
     if timeout_ms <= -1:
         raise CommandError(Error("ERR timeout is negative"))
