@@ -138,7 +138,7 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What was stored in one write to the store, as far as a listing depends on it."""
+    """The changes in one write batch that affect a listing."""
 
     keys: list[bytes]
     #: The numbers of the removed documents, concatenated.

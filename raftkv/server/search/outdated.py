@@ -199,7 +199,7 @@ class Outdated:
         return any(len(next(reader.batches(*each, _FEW_COUNT + 1))) > _FEW_COUNT for each in ranges)
 
     def _maybe_continue(self, count_max: float) -> Steps[bool]:
-        """Bring the cached listing up to date. Return False if there is none, or a new one is cheaper."""
+        """Update the cached listing. Return False if none is cached, or if rebuilding it is cheaper."""
         if self._shared is None or (cached := self._shared.listing) is None:
             return False
         changes = self._shared.changes
@@ -237,7 +237,7 @@ class Outdated:
         return True
 
     def _maybe_hold(self) -> bool:
-        """Count the memory of the listing. If it is too large, empty it for good, and return False."""
+        """Account for the listing's memory. Above the limit, discard the listing and return False."""
         listing = self._listing
         size_bytes = listing.size_bytes
         if size_bytes > self._reader.keyspace.reply_bytes_max // 4:
