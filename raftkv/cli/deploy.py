@@ -28,6 +28,7 @@ from raftkv.admin.connection import AdminError
 from raftkv.cli.options import DEFAULT_PORT
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.storage.files import replace_file
 
 _TEMPLATES: Final = files(__package__) / "templates"
 _SECRETS: Final = ("requirepass", "cluster.secret", "backup.password")
@@ -50,6 +51,7 @@ RAFTKV_CACERT=/etc/raftkv/ca.crt
 RAFTKV_CERT=/etc/raftkv/node.crt
 RAFTKV_KEY=/etc/raftkv/node.key
 """
+_CA_EXTENSIONS: Final = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign")
 _CA_DAYS: Final = 3650
 _CERTIFICATE_DAYS: Final = 365
 
@@ -57,32 +59,35 @@ _CERTIFICATE_DAYS: Final = 365
 def write_deployment(directory: Path, hosts: Sequence[str], *, uses_tls: bool) -> None:
     """Write the templates to `directory`, and if there are `hosts`, also the secrets and the tar files.
 
-    A later call keeps the secrets and the CA, and replaces everything else. Raises ConfigError for invalid
-    arguments, and AdminError if a certificate cannot be created.
+    A later call keeps the secrets and the CA, and replaces everything else. Without `hosts`, it also keeps
+    the files that were written for hosts. Raises ConfigError for invalid arguments, and AdminError if a
+    certificate cannot be created.
     """
     _check_arguments(directory, hosts, uses_tls=uses_tls)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    private = directory / "secrets"
+    scraping = directory / "monitoring/prometheus.yml"
+    has_targets = private.exists() and scraping.exists()
     for name in ("systemd", "monitoring"):
         (directory / name).mkdir(exist_ok=True)
         for template in (_TEMPLATES / name).iterdir():
-            (directory / name / template.name).write_bytes(template.read_bytes())
+            if not (has_targets and template.name == scraping.name):
+                (directory / name / template.name).write_bytes(template.read_bytes())
     if not hosts:
         return
 
-    private = directory / "secrets"
     private.mkdir(mode=0o700, exist_ok=True)
     for name in _SECRETS:
         if not (private / name).exists():
-            (private / name).write_text(f"{secrets.token_hex(32)}\n")
+            replace_file(private / name, f"{secrets.token_hex(32)}\n".encode())
     if uses_tls:
         if not (private / "ca.crt").exists():
-            _create_certificate(private / "ca", "raftkv CA", _CA_DAYS, ["keyUsage=critical,keyCertSign"])
+            _create_certificate(private / "ca", "raftkv CA", _CA_DAYS, _CA_EXTENSIONS)
         _issue(private, private / "admin", "admin", "extendedKeyUsage=clientAuth")
         shutil.copyfile(private / "ca.crt", directory / "monitoring/raftkv-ca.crt")
-    scraping = directory / "monitoring/prometheus.yml"
-    scraping.write_text(_prometheus_config(scraping.read_text(), hosts, uses_tls=uses_tls))
+    scraping.write_text(_prometheus_config(hosts, uses_tls=uses_tls))
     for host in hosts:
-        _write_tar(directory, host, hosts, uses_tls=uses_tls)
+        replace_file(directory / f"{host}.tar", _tar_of(private, host, hosts, uses_tls=uses_tls))
 
 
 def _check_arguments(directory: Path, hosts: Sequence[str], *, uses_tls: bool) -> None:
@@ -96,7 +101,14 @@ def _check_arguments(directory: Path, hosts: Sequence[str], *, uses_tls: bool) -
     is_own = (directory / "systemd" / _UNITS[0]).exists() and (directory / "monitoring").exists()
     if directory.exists() and any(directory.iterdir()) and not is_own:
         raise ConfigError("is not empty, and was not written by `raftkv setup`", source=str(directory))
-    if hosts and any(directory.glob("*.tar")):
+    if hosts and (earlier := sorted(directory.glob("*.tar"))):
+        # An empty machine whose `members` omits the others would start a second cluster.
+        if omitted := [path for path in earlier if path.stem not in hosts]:
+            raise ConfigError(
+                "belongs to a machine that is not listed; list all machines of the cluster, or delete this"
+                " file if the machine has left it",
+                source=str(omitted[0]),
+            )
         # The machines may be running, and would refuse a machine that has new secrets or another CA.
         had_tls = (directory / "monitoring/raftkv-ca.crt").exists()
         for name in (*_SECRETS, *(("ca.crt", "ca.key") if uses_tls and had_tls else ())):
@@ -145,17 +157,18 @@ def _node_config(name: str, host: str, hosts: Sequence[str], *, uses_tls: bool) 
     return text
 
 
-def _prometheus_config(template: str, hosts: Sequence[str], *, uses_tls: bool) -> str:
+def _prometheus_config(hosts: Sequence[str], *, uses_tls: bool) -> str:
+    template = (_TEMPLATES / "monitoring" / "prometheus.yml").read_text()
     targets = json.dumps(_addresses(hosts, _HTTP_PORT))
     text = _with_line(template, "      - targets:", f"      - targets: {targets}")
     return re.sub(r"# (scheme:|tls_config:|  ca_file:)", r"\1", text) if uses_tls else text
 
 
-def _write_tar(directory: Path, host: str, hosts: Sequence[str], *, uses_tls: bool) -> None:
-    """Write the tar file of the machine `host`."""
-    private = directory / "secrets"
+def _tar_of(private: Path, host: str, hosts: Sequence[str], *, uses_tls: bool) -> bytes:
+    """Return the tar file of the machine `host`. The secrets and the CA are in the directory `private`."""
+    output = io.BytesIO()
     variables = f"RAFTKV_NODE={','.join(_addresses(hosts, DEFAULT_PORT))}\n"
-    with tarfile.open(directory / f"{host}.tar", "w") as tar:
+    with tarfile.open(fileobj=output, mode="w") as tar:
 
         def add(path: str, mode: int, content: bytes | None, group: str = "root") -> None:
             """Add a file, or a directory if `content` is None. tar looks the group up by its name."""
@@ -182,6 +195,7 @@ def _write_tar(directory: Path, host: str, hosts: Sequence[str], *, uses_tls: bo
             add("etc/raftkv/ca.crt", 0o644, (private / "ca.crt").read_bytes())
             add("etc/raftkv/node.crt", 0o644, certificate)
             add("etc/raftkv/node.key", 0o640, key, group="raftkv")
+    return output.getvalue()
 
 
 # -- certificates -------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """The files that `raftkv setup` writes."""
 
+import os
 import tarfile
 import tomllib
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 import yaml
 from cryptography import x509
 
+from raftkv.admin.connection import AdminError
 from raftkv.cli.deploy import write_deployment
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.config.sources import config_from
@@ -95,3 +97,48 @@ def test_a_lost_secret_is_not_replaced(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name}: is missing; restore it"):
         write_deployment(tmp_path, HOSTS, uses_tls=uses_tls)
     assert (tmp_path / f"{HOSTS[0]}.tar").read_bytes() == before
+
+
+@pytest.mark.parametrize("hosts", [HOSTS[:1], ["db4.example.com"], [*HOSTS[:2], "db4.example.com"]])
+def test_a_later_run_must_list_the_earlier_machines(tmp_path: Path, hosts: list[str]) -> None:
+    """A machine whose `members` lists only itself would start a second, empty cluster."""
+    write_deployment(tmp_path, HOSTS, uses_tls=False)
+    before = {path: path.read_bytes() for path in tmp_path.glob("*.tar")}
+    with pytest.raises(ConfigError, match=r"\.tar: belongs to a machine that is not listed"):
+        write_deployment(tmp_path, hosts, uses_tls=False)
+    assert {path: path.read_bytes() for path in tmp_path.glob("*.tar")} == before
+
+
+def test_a_later_run_without_hosts_renews_the_units_and_keeps_the_scrape_targets(tmp_path: Path) -> None:
+    write_deployment(tmp_path, HOSTS, uses_tls=False)
+    before = {path: path.read_bytes() for path in tmp_path.glob("*/*")}
+    (tmp_path / "systemd/raftkv@.service").write_text("the unit of an earlier release")
+    write_deployment(tmp_path, [], uses_tls=True)
+    assert {path: path.read_bytes() for path in tmp_path.glob("*/*")} == before
+
+
+@pytest.mark.slow
+@pytest.mark.needs_tool("openssl")
+def test_a_failed_run_keeps_the_tar_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_deployment(tmp_path, HOSTS[:1], uses_tls=True)
+    before = (tmp_path / f"{HOSTS[0]}.tar").read_bytes()
+
+    def fail(_private: Path, _host: str) -> tuple[bytes, bytes]:
+        raise AdminError("no space left")
+
+    monkeypatch.setattr("raftkv.cli.deploy._node_certificate", fail)
+    with pytest.raises(AdminError, match="no space left"):
+        write_deployment(tmp_path, HOSTS[:1], uses_tls=True)
+    assert (tmp_path / f"{HOSTS[0]}.tar").read_bytes() == before
+
+
+@pytest.mark.slow
+@pytest.mark.needs_tool("openssl")
+def test_the_ca_does_not_depend_on_the_configuration_of_openssl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OPENSSL_CONF", os.devnull)
+    write_deployment(tmp_path, HOSTS[:1], uses_tls=True)
+    authority = x509.load_pem_x509_certificate((tmp_path / "secrets/ca.crt").read_bytes())
+    constraints = authority.extensions.get_extension_for_class(x509.BasicConstraints)
+    assert (constraints.critical, constraints.value.ca) == (True, True)
