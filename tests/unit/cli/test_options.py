@@ -164,6 +164,9 @@ def test_a_new_connection_uses_the_last_good_certificates(
     [
         ("--config FILE", "127.0.0.2:7005", "default", "own"),
         ("RAFTKV_NODE=a:1 RAFTKV_USER=u RAFTKV_PASSWORD=p --config FILE", "127.0.0.2:7005", "default", "own"),
+        ("RAFTKV_PORT=7002 --config FILE", "127.0.0.2:7005", "default", "own"),
+        ("RAFTKV_REQUIREPASS=other --config FILE", "127.0.0.2:7005", "default", "own"),
+        ("RAFTKV_REQUIREPASS_FILE=/missing --config FILE", "127.0.0.2:7005", "default", "own"),
         ("RAFTKV_CACERT=/missing --config FILE -p 6379", "127.0.0.2:6379", "default", "own"),
         ("--config FILE --node a:1 --password p", "a:1", "default", "p"),
         ("--config FILE --user ann", "127.0.0.2:7005", "ann", ""),
@@ -215,6 +218,41 @@ def test_a_configuration_file_supplies_the_certificates_of_a_node_without_a_plai
                 return await client.ask(b"PING\r\n", seconds_max=60)
 
     assert asyncio.run(ping()) == [b"PONG"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "login"),
+    [
+        ("RAFTKV_REQUIREPASS=node", Login("default", "node")),
+        ("RAFTKV_REQUIREPASS=node RAFTKV_USER=ann RAFTKV_PASSWORD=p", Login("ann", "p")),
+    ],
+)
+def test_variables_supply_what_a_configuration_file_omits(
+    parse: Parse, tmp_path: Path, variables: str, login: Login
+) -> None:
+    """A node in a container is often configured in both ways."""
+    (tmp_path / "node.toml").write_text('bind = "10.0.0.1"\n')
+    options = parse(f"RAFTKV_PORT=7002 {variables} --config {tmp_path}/node.toml")
+    assert [str(each) for each in options.addresses] == ["10.0.0.1:7002"]
+    assert options.with_login(lambda given: given) == login
+
+
+@pytest.mark.parametrize(("option", "port", "has_tls"), [("", 7005, False), ("--tls", 7105, True)])
+def test_tls_selects_the_tls_port_of_a_node_that_has_both(
+    parse: Parse, tmp_path: Path, option: str, port: int, has_tls: bool
+) -> None:
+    lines = [f'{name} = "{path}"' for name, path in Authority(tmp_path).issue().items()]
+    (tmp_path / "node.toml").write_text("\n".join([*lines, "port = 7005", "tls_port = 7105"]))
+    (address,) = parse(f"--config {tmp_path}/node.toml {option}").addresses
+    assert (address.port, address.tls is not None) == (port, has_tls)
+
+
+def test_a_configuration_file_is_checked_against_the_memory_that_the_node_has(
+    parse: Parse, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.server.core.config.memory.available_memory", lambda _root, _bytes: 64 << 30)
+    (tmp_path / "node.toml").write_text('proto_max_bulk_len = "512mb"\n')
+    assert [str(each) for each in parse(f"--config {tmp_path}/node.toml").addresses] == ["127.0.0.1:7001"]
 
 
 def test_a_configuration_file_that_is_missing_or_invalid_is_named(parse: Parse, tmp_path: Path) -> None:
