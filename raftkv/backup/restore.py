@@ -22,6 +22,7 @@ from raftkv.engine.storage.handle import check_volume
 from raftkv.engine.storage.state.closed import closed_state
 from raftkv.engine.text import format_time
 from raftkv.server.check.rows import check_rows
+from raftkv.server.core.checks import INIT_OR_REPAIR
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
@@ -58,7 +59,7 @@ def restore_node(
         on_mismatch = mismatch_handler(reporter, allows_inconsistent=allows_inconsistent)
         build_state(restore_point, state_path, reporter, on_mismatch)
         notes = _notes_on(state_path)
-        is_shard = bool(config.shard or read_slots(state_path))
+        has_slot_table = read_slots(state_path) is not None
     info = restore_point.cluster.info
     names = ", ".join(str(each) for each, _ in members)
     if not restore_point.is_last:
@@ -72,8 +73,14 @@ def restore_node(
         lines.append(f"restore every member with --cluster {info.cluster_id} --at {at}, then start them")
     else:
         lines.append("you can now start the node")
-    if is_shard:
+    if has_slot_table or config.shard > FIRST_SHARD:
         lines.append(f"restored shard {info.number}; it is unavailable until you run `raftkv shard repair`")
+    elif config.shard == FIRST_SHARD:
+        lines.append(
+            "this restore point is from before sharding: without the `shard` setting, the nodes serve all"
+            " keys as an unsharded cluster"
+        )
+        lines.append(f"with `shard = 1`, they are unavailable until you {INIT_OR_REPAIR}")
     return lines
 
 
