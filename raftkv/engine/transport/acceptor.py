@@ -222,7 +222,11 @@ class Acceptor:
             sock.close()
             # Do not log load balancer health checks, which only connect and close.
             if self._opening.pop(sock, None) and isinstance(error, OSError):
-                self._log_problem(f"TLS handshake failed: {failure_text(error)}", host)
+                # A client may give up without any fault, as a node does with its pending requests once the
+                # cluster is bootstrapped. A client that rejects the certificate reports that itself.
+                is_abandoned = isinstance(error, ConnectionResetError | BrokenPipeError)
+                level = logging.DEBUG if is_abandoned else logging.WARNING
+                self._log_problem(f"TLS handshake failed: {failure_text(error)}", host, level)
             return
         if self._opening.pop(sock, None) is None:
             sock.close()
@@ -264,6 +268,6 @@ class Acceptor:
         async with self._time_slices:
             await asyncio.sleep(0)
 
-    def _log_problem(self, what: str, host: str = "") -> None:
+    def _log_problem(self, what: str, host: str = "", level: int = logging.WARNING) -> None:
         where = f"port {self.port}, connection from {host}" if host else f"port {self.port}"
-        self._limited_log.warn(what, f"{where}: {what}")
+        self._limited_log.warn(what, f"{where}: {what}", level)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import resource
 import socket
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.engine.transport import acceptor
 from tests.support.network.certificates import Authority
 from tests.support.network.loopback import DEADLINE_S, HOST, LOOPS, eventually, run_on
 from tests.unit.engine.transport.echo import serving
@@ -125,6 +127,28 @@ def test_a_stalled_handshake_times_out(
 
     run_on(loop, main())
     assert "TLS handshake failed: timed out" in caplog.text
+
+
+def test_an_abandoned_handshake_causes_no_warning(
+    loop: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A node cancels its pending requests to the other nodes as soon as the cluster is bootstrapped."""
+    caplog.set_level(logging.DEBUG, logger=acceptor.log.name)
+    ca = Authority(tmp_path)
+
+    async def main() -> None:
+        async with serving(ca.load(tls_port=1).clients) as port:
+            reader, writer = await port.connect()
+            outgoing = ssl.MemoryBIO()
+            with pytest.raises(ssl.SSLWantReadError):
+                ca.client("app").wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=HOST).do_handshake()
+            writer.write(outgoing.read())
+            await reader.readexactly(1)
+            writer.transport.abort()
+            await eventually(lambda: "TLS handshake" in caplog.text)
+
+    run_on(loop, main())
+    assert [record.levelname for record in caplog.records if record.name == acceptor.log.name] == ["DEBUG"]
 
 
 @pytest.mark.needs_linux("connects from 127.0.0.2")
