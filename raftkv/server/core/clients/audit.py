@@ -4,13 +4,16 @@ It never contains passwords.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.command_table import WRAPPED_AT, CommandSpec
+from raftkv.server.core.commands.data.keys import read_database
 from raftkv.server.core.config.runtime import SECRET_NAMES
+from raftkv.server.core.resp.replies import CommandError
 from raftkv.server.core.session.session import Session
 
 log = logging.getLogger(__name__)
@@ -28,6 +31,8 @@ _CHANGING_WORDS: Final = {
 DESTRUCTIVE: Final = frozenset(
     b"flushall flushdb swapdb ft.dropindex function|delete function|flush function|restore once".split()
 )
+#: Commands that affect only the selected database, which their line therefore names.
+_OF_ONE_DATABASE: Final = frozenset((b"flushdb", b"ft.dropindex", b"raft|feed"))
 _COMMAND_BYTES_MAX: Final = 512
 _REDACTED: Final = b"(redacted)"
 
@@ -66,18 +71,22 @@ class Audit:
 
         They are logged when they start, because a write can take effect even if its reply is lost.
         """
+        db = session.db
         for spec, args in requests:
             if spec.wrapped is not None:
                 if spec.wrapped.name in DESTRUCTIVE:
-                    self.on_command(session, spec.wrapped, args[WRAPPED_AT:])
+                    self.on_command(session, spec.wrapped, args[WRAPPED_AT:], db)
             elif spec.name in DESTRUCTIVE and spec.name != b"once":
-                self.on_command(session, spec, args)
+                self.on_command(session, spec, args, db)
+            elif "selects_db" in spec.traits:  # in a transaction
+                with suppress(CommandError):  # the client gets the error when SELECT itself runs
+                    db = read_database(args[1], is_standalone=session.is_standalone)
 
-    def on_script_call(self, user: User, name: bytes, address: str | None) -> None:
+    def on_script_call(self, user: User, name: bytes, address: str | None, db: int | None) -> None:
         """Log that a script calls the destructive command `name`.
 
         The leader logs this at once, because the reply may be lost, but it does not know the `address`. The
-        client's node logs it again with the address, when it has the reply.
+        client's node logs it again with the address, when it has the reply, but it does not know the `db`.
         """
         who = _text(user.name)
         command = name.decode().upper().replace("|", " ")
@@ -86,10 +95,15 @@ class Audit:
             text = f"a script of user {who} called {command}"
         else:
             text = f"user {who} at {address} ran a script that called {command}"
-        self._commands.warn(name.decode(), text, logging.INFO, extra=fields)
+        self._write(name, text, fields, db)
 
-    def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
-        """Log an accepted command that has the "admin" flag or destroys data, unless it is read-only."""
+    def on_command(
+        self, session: Session, spec: CommandSpec, args: list[bytes], db: int | None = None
+    ) -> None:
+        """Log an accepted command that has the "admin" flag or destroys data, unless it is read-only.
+
+        `db` is the database in which the command runs, if that is not the session's current one.
+        """
         words = _CHANGING_WORDS.get(spec.name)
         if "only_reads" in spec.traits or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
             return
@@ -105,7 +119,14 @@ class Audit:
             f"user {user} at {session.connection.address} {'queued' if session.queued else 'sent'} {command}"
         )
         fields = {"event": "admin", "client": session.connection.address, "user": user, "command": command}
-        self._commands.warn(spec.name.decode(), text, logging.INFO, extra=fields)
+        self._write(spec.name, text, fields, session.db if db is None else db)
+
+    def _write(self, name: bytes, text: str, fields: Mapping[str, object], db: int | None) -> None:
+        """Log `text` about the command `name`, and add the database if it is known and matters."""
+        if db is not None and name in _OF_ONE_DATABASE:
+            text += f" in database {db}"
+            fields = {**fields, "db": db}
+        self._commands.warn(name.decode(), text, logging.INFO, extra=fields)
 
 
 def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:

@@ -72,6 +72,23 @@ def test_a_script_that_destroys_data_is_logged_with_its_client(
     ]
 
 
+def test_the_leader_logs_the_database_that_a_script_flushes(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    node.connect_standalone().ask("SELECT 2", "EVAL redis.call('SELECT',3);redis.call('FLUSHDB') 0")
+    assert logged(caplog)[0] == "a script of user default called FLUSHDB in database 3"
+
+
+def test_a_change_of_a_feed_names_its_database(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    client = node.connect_standalone()
+    assert client.ask("SELECT 3", "RAFT FEED CREATE f", "TYPE f")[-1] == b"stream"
+    client.ask("RAFT FEED DROP f")
+    assert [line.partition(" sent ")[2] for line in logged(caplog)] == [
+        "RAFT FEED CREATE f in database 3",
+        "RAFT FEED DROP f in database 3",
+    ]
+
+
 def test_many_hosts_do_not_flood_the_log(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     for number in range(1000):
         node.server.note_failed_login(f"[2001:db8::{number}]:1", None)
@@ -163,12 +180,16 @@ def test_a_flood_of_one_command_does_not_hide_another(node: Node, caplog: pytest
     ("texts", "shown"),
     [
         (["flushall"], "sent FLUSHALL"),
-        (["SET a 1", "FLUSHDB async", "SET b 1"], "sent FLUSHDB async"),
+        (["SET a 1", "FLUSHDB async", "SET b 1"], "sent FLUSHDB async in database 0"),
+        (["SELECT 3", "FLUSHDB", "SELECT 4"], "sent FLUSHDB in database 3"),
+        (["SELECT 3", "ONCE id 100 FLUSHDB"], "sent FLUSHDB in database 3"),
+        (["MULTI", "SELECT 3", "FLUSHDB", "SELECT 4", "EXEC"], "queued FLUSHDB in database 3"),
+        (["SELECT 3", "MULTI", "SELECT 99", "FLUSHDB", "EXEC"], "queued FLUSHDB in database 3"),
         (["MULTI", "SET a 1", "FLUSHALL", "EXEC"], "queued FLUSHALL"),
-        (["WATCH a", "MULTI", "FLUSHDB", "EXEC"], "queued FLUSHDB"),
+        (["WATCH a", "MULTI", "FLUSHDB", "EXEC"], "queued FLUSHDB in database 0"),
         (["ONCE id 100 FLUSHALL"], "sent FLUSHALL"),
         (["SWAPDB 0 1"], "sent SWAPDB 0 1"),
-        (["FT.DROPINDEX i DD"], "sent FT.DROPINDEX i DD"),
+        (["SELECT 3", "FT.DROPINDEX i DD"], "sent FT.DROPINDEX i DD in database 3"),
         (["FUNCTION FLUSH"], "sent FUNCTION FLUSH"),
         (["FUNCTION RESTORE code FLUSH"], "sent FUNCTION RESTORE (redacted) FLUSH"),
         (["MULTI", "FLUSHALL", "DISCARD", "DEL a", "ONCE id 100 DEL a"], None),
