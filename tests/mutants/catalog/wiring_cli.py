@@ -5,7 +5,7 @@ from raftkv.backup import replay
 from raftkv.backup.archive import pruning
 from raftkv.backup.first_start import _FirstStart
 from raftkv.backup.source import Download
-from raftkv.cli import main
+from raftkv.cli import deploy, main
 from raftkv.cli.offline import recover
 from tests.mutants.mutant import Mutant, edited
 
@@ -59,5 +59,10 @@ MUTANTS = [
         "files_are_readable_by_other_users",
         edited(main.main, "os.umask(0o077)", "os.umask(0o022)"),
         killed_by="unit/cli/test_main.py::test_new_files_are_private_whatever_the_inherited_umask",
+    ),
+    Mutant(
+        "setup_shortens_the_member_list_of_a_machine",
+        edited(deploy._check_arguments, "path.stem not in hosts", "False"),
+        killed_by="unit/cli/test_deploy.py::test_a_later_run_must_list_the_earlier_machines",
     ),
 ]
