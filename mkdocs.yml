@@ -42,6 +42,7 @@ nav:
       - operate/tls.md
       - operate/members.md
       - operate/rolling-upgrades.md
+      - operate/upgrade-from-0.2.md
       - operate/upgrade-from-0.1.md
       - operate/backups.md
       - operate/disaster-recovery.md
