@@ -235,8 +235,11 @@ def test_clusterscan_finds_each_key_once_while_slots_move_under_it() -> None:
 
 def test_clusterscan_of_one_slot_is_routed_to_its_shard() -> None:
     shards = Shards(nodes_count=1)
-    shards.ask(1, "SET t 1", "SET other 1")
+    shards.ask(1, "SET {t}1 1", "SET other 1")
     shards.move("t", 1, 2)
-    cursor, keys = scan_page(shards, b"0", f"SLOT {SLOT}")
-    assert (slot_of(cursor), keys) == (SLOT, [])
-    assert scan_page(shards, cursor, f"SLOT {SLOT}") == (b"0", [b"t"])
+    for options in (f"SLOT {SLOT}", "MATCH {t}*"):
+        cursor, keys = scan_page(shards, b"0", options)
+        assert (slot_of(cursor), keys) == (SLOT, [])
+        assert scan_page(shards, cursor, options) == (b"0", [b"{t}1"])
+    past_the_slot = b"0-{%b}-0" % tag_of(SLOT + 1)
+    assert scan_page(shards, past_the_slot, "MATCH {t}*") == (b"0", [])
