@@ -435,12 +435,12 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_feed_outbox_bytes", "gauge",
-            "Size of this Raft group's events that wait to be sent to the group with the feed's stream.",
+            "Size of this shard's events that wait to be sent to the shard with the feed's stream.",
             lambda s: {name: feed.outbox_bytes for name, feed in s.feeds.items()}, ("feed",),
         ),
         Metric(
             "raftkv_feed_outbox_age_seconds", "gauge",
-            "Age of this Raft group's oldest event that has not reached the feed's stream. 0 if none waits.",
+            "Age of this shard's oldest event that has not reached the feed's stream. 0 if none waits.",
             lambda s: {name: feed.outbox_age_ms / 1000 for name, feed in s.feeds.items()}, ("feed",),
         ),
     ),
@@ -469,7 +469,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_search_upgrade_pending", "gauge",
-            "Whether an index may still have texts in the form of 0.2.0.",
+            "Whether some texts that 0.2.0 indexed may still have to be indexed again.",
             lambda s: {name: state.upgrade_cursor is not None for name, state in s.indexes.items()},
             ("db", "index"),
         ),

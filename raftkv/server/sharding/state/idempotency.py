@@ -81,6 +81,6 @@ class StrayRecordSearch:
         return (
             f"{counted(self.found_count, 'Idempotency-Key')} from before the upgrade and `raftkv shard init`"
             " cannot migrate with the data, so a retry would run twice; migrate after"
-            f" {format_time(self._last_expires_ms + 1000)}, or delete the keys `idempotency:*` if no client"
-            " will retry"
+            f" {format_time(self._last_expires_ms + 1000)}, or, if no client will retry, delete the keys"
+            " `idempotency:*` that have no hash tag"
         )
