@@ -22,7 +22,8 @@ class ReplicaError(Exception):
 class Refusal(ReplicaError):
     """Base class for errors that your commands raise to reject a call. The command is rolled back.
 
-    The caller receives an exception of the same class, with its arguments and attributes as plain values.
+    The caller receives an exception of the same class. Its arguments and attributes arrive as plain values: a
+    dataclass becomes a dict, for example.
     """
 
 
@@ -45,9 +46,11 @@ class NotDone(ReplicaError):
 
 
 class OutcomeUnknown(ReplicaError):
-    """The call may have taken effect, or may still do so. A retry is safe only with `once`.
+    """The call may have taken effect, or may still do so.
 
-    This usually means that the leader failed or lost quorum during the call.
+    Retry only if the command is idempotent, or if every attempt uses `once` with the same key.
+
+    This error usually means that the leader failed or lost quorum during the call.
     """
 
 

@@ -415,8 +415,9 @@ class ClusterMember(ABC):
     async def ready(self) -> None:
         """Wait, with no timeout, until the cluster has a leader and this replica has caught up.
 
-        If the replica is listed in its own `members`, this also waits until it is a voter. During a rolling
-        replacement, it is therefore safe to stop the next replica once this call returns.
+        If the replica's address is in its own `members` argument, this also waits until the replica is a
+        voter. When you replace replicas one at a time, it is therefore safe to stop the next one once this
+        call returns.
         """
         await self._until(self._is_ready)
 
@@ -498,8 +499,8 @@ class ClusterMember(ABC):
     def is_leader(self) -> bool:
         """True if this replica considers itself the leader. Safe to read from any thread.
 
-        This can briefly remain True on a partitioned leader, so use `lead` and its fencing token if you need
-        mutual exclusion.
+        This can briefly remain True on a partitioned leader, so if you need mutual exclusion, use `lead`,
+        with its term as a fencing token.
         """
         return (leader := self.leader) is not None and leader == self.id and os.getpid() == self._pid
 
@@ -524,9 +525,9 @@ class ClusterMember(ABC):
     async def lead[Result](self, work: Callable[[int], Awaitable[Result]]) -> Result:
         """Run `work(term)` whenever this replica is the leader, and cancel it when leadership is lost.
 
-        Return the result of `work` once it completes. If it raises NotDone or OutcomeUnknown, it is restarted
-        after one second; other exceptions propagate. The work can briefly continue after a new leader is
-        elected, so pass the term to external systems as a fencing token.
+        Return the result of `work` once it completes. If `work` raises NotDone or OutcomeUnknown, it is
+        restarted after one second; other exceptions propagate. The work can briefly continue after a new
+        leader is elected, so pass the term to external systems as a fencing token.
         """
         while True:
             await self._until(lambda: self._engine.group.is_serving)
@@ -580,8 +581,9 @@ class ClusterMember(ABC):
         atomically replaces `file`.
 
         Raises:
-            NotDone: There is no quorum, this replica's disk is full or failing, or it would replace
-                `file` with data that failed a consistency check.
+            NotDone: There is no quorum, or this replica's disk is full or failing. Also raised if `file`
+                exists and this replica has failed a consistency check, so that a good backup is not
+                overwritten.
             OSError: The file cannot be written.
         """
         await self._catch_up()
@@ -590,14 +592,16 @@ class ClusterMember(ABC):
         await recovery.back_up(self._node, path_argument(file, "file"), self._KIND)
 
     def restore(self, file: str | Path) -> None:
-        """Restore a `backup` into this replica's empty directory. Blocks; call it before `async with`.
+        """Restore a file that `backup` wrote into this replica's empty directory.
+
+        This method is synchronous. Call it before `async with`.
 
         Restore the same file on all `members`. They bootstrap a new cluster, which can have a different size,
         addresses and `storage`. If a restore is interrupted, run it again.
 
         Raises:
-            ValueError: The file is corrupt or from another kind of replica, or this replica is not listed in
-                `members`.
+            ValueError: The file is corrupt, or this replica is not listed in `members`. Also raised if you
+                restore a backup of a `Replica` into a `ByteReplica`, or the reverse.
             Stopped: The directory is not empty or not writable.
             OSError: The file cannot be read or copied.
         """
@@ -608,7 +612,8 @@ class ClusterMember(ABC):
 
         Acknowledged commands that did not reach this replica are lost. Call this blocking method once, on a
         single replica, before `async with`; see docs/library/recovery.md. Raises Stopped if the directory is
-        in use, empty or corrupt, or if the replica failed a consistency check and not `allow_inconsistent`.
+        in use, empty or corrupt. Also raises Stopped if the replica has failed a consistency check, unless
+        you set `allow_inconsistent`.
         """
         recovery.recover(self._offline_config(), self._storage, allows_inconsistent=allow_inconsistent)
 
@@ -622,9 +627,9 @@ class ClusterMember(ABC):
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
         """Add the replica at `HOST:PORT`, promote it to voter once it has caught up, and return its ID.
 
-        The replica must be empty, previously removed, a learner, or an existing member with a new address.
-        Set `learner` to add it as a non-voting member. `replaces` is the ID of a voter to remove when the new
-        replica is promoted.
+        The replica at that address must have no data, have been removed earlier, be a learner (a non-voting
+        member), or be an existing member with a new address. Set `learner` to add it as a learner, without
+        promoting it. `replaces` is the ID of a voter to remove when the new replica is promoted.
         """
         host, port = address_of(address)
         return await self._change(
@@ -646,7 +651,9 @@ class ClusterMember(ABC):
         await self._change(b"promote", b"%d" % member)
 
     async def transfer_leadership(self, to: int = NOBODY) -> int:
-        """Transfer leadership to the voter `to`, or else to the most up-to-date follower. Return its ID.
+        """Transfer leadership to the voter with the ID `to`, and return the new leader's ID.
+
+        Without `to`, the most up-to-date follower becomes the leader.
 
         Raises NotDone or OutcomeUnknown if the transfer fails, for example because the target restarted too
         recently to start an election.
@@ -654,7 +661,7 @@ class ClusterMember(ABC):
         return await self._change(b"transfer", b"%d" % to)
 
     async def reset_clock(self) -> float:
-        """Rewind the cluster's clock to match a majority of the system clocks. Return the change in seconds.
+        """Rewind the cluster's clock to match a majority of the system clocks. Return the seconds rewound.
 
         The clock behind `State.now` and TTLs never moves back on its own, so call this once after correcting
         system clocks that were ahead. Table entries that already expired are not restored.

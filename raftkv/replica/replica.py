@@ -92,7 +92,7 @@ class Replica[S: State](ClusterMember, Commands[S]):
             address: The `HOST:PORT` advertised to other replicas and clients.
             members: The addresses of the voting replicas. Use the same list on every replica. A replica with
                 no data bootstraps a cluster with these members, or joins their existing cluster. To join, it
-                must be in the leader's list or be added with `add`.
+                must be listed in the leader's `members`, or you must call `add` with its address.
             listen: The `HOST:PORT` to listen on if it differs from `address`, for example behind NAT.
             storage: The Raft log backend: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function
                 that opens a `LogStorage`.
@@ -112,8 +112,9 @@ class Replica[S: State](ClusterMember, Commands[S]):
     def configured(cls, kind: type[S], source: Mapping[str, object] | str | Path) -> Self:
         """Create a replica of the State class `kind` from a mapping of arguments or a configuration file.
 
-        The file may be TOML, YAML (requires PyYAML), or INI with a `[replica]` section. Raises ValueError if
-        the configuration is invalid, and OSError if the file cannot be read.
+        The keys are the names of the constructor's arguments and settings, and `address` is required. The
+        file may be TOML, YAML (requires PyYAML), or INI with a `[replica]` section. Raises ValueError if the
+        configuration is invalid, and OSError if the file cannot be read.
         """
         return cls(kind, **arguments_in(source))
 
@@ -147,8 +148,8 @@ class Replica[S: State](ClusterMember, Commands[S]):
         This method is thread-safe. `function` always runs on the replica's event loop so that it sees a
         consistent state, and callers on other threads block until it returns.
 
-        Raises NotDone if the replica has not joined a cluster yet, if it is resyncing after corruption, or if
-        a call from another thread waits longer than `request_timeout_ms` for the event loop.
+        Raises NotDone if the replica has not joined a cluster yet, if it is replacing corrupt data with a
+        snapshot, or if a call from another thread waits longer than `request_timeout_ms` for the event loop.
         """
         self._check_running()
         if threading.get_ident() != self._thread_id:
@@ -199,9 +200,10 @@ class Replica[S: State](ClusterMember, Commands[S]):
         """Yield the result of a `read` once a quorum is available, and again whenever the result changes.
 
         `function` is evaluated at most 20 times per second, so intermediate values may be skipped. If it uses
-        `now`, it is also evaluated once per second while the state is unchanged. Watchers with the same
+        `State.now`, it is also evaluated once per second while the state is unchanged. Watchers with the same
         function and arguments share the result object, so do not modify it. If `function` raises, iteration
-        ends with that exception. Quorum loss does not end iteration; use `events` to detect it.
+        ends with that exception. Quorum loss does not end iteration. To detect quorum loss, use `events`,
+        which reports when there is no leader.
         """
         bound = self._bound(function, args, kwargs)
         try:

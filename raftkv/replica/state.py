@@ -96,9 +96,9 @@ class Command[S: State, **P, R]:
 def command[S: State, **P, R](function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
     """Mark a `State` method as a command, which is allowed to modify the state.
 
-    The leader runs one command at a time. Its changes are replicated atomically, or discarded if it raises.
-    All parameters and the return value need type annotations. A command cannot be `async` or a generator,
-    and cannot have `*args`, `**kwargs` or positional-only parameters.
+    The leader runs one command at a time. A command's changes are replicated atomically, or discarded if the
+    command raises. All parameters and the return value need type annotations. A command cannot be `async` or
+    a generator, and cannot have `*args`, `**kwargs` or positional-only parameters.
     """
     return Command(function)
 
@@ -140,13 +140,15 @@ class State:
     defining `__init__` raises TypeError when the class is defined. A command fails if it stores a value that
     does not match the annotation.
 
-    Keep plain (non-Table) fields small, because every change rewrites the whole value. Defaults are not
-    stored, so they must be the same on all replicas. `Final` and `ClassVar` attributes are not fields.
+    Keep plain (non-Table) fields small, because every change rewrites the whole value. A field's default is
+    not stored, so it must be the same in the code of all replicas. `Final` and `ClassVar` attributes are not
+    fields.
 
     In unit tests, you can instantiate your class directly, as in `Bank()`, and use it without a replica.
-    As on a replica, a failed command is rolled back, and values are stored as copies, so read them again
-    after each command. Unlike on a replica, you can modify fields outside a command, exceptions propagate
-    unchanged, and arguments and results are not validated.
+    As on a replica, a failed command is rolled back, and values are stored as copies. A value that you read
+    before a command does not show that command's changes, so read it again. Unlike on a replica, you can
+    modify fields outside a command, exceptions propagate unchanged, and arguments and results are not
+    validated.
     """
 
     _schema: ClassVar[Schema | None] = None

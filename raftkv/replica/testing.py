@@ -65,8 +65,8 @@ class Simulation:
         """Run `test(self)`, heal all faults, and compare the replicas. Return the test's result.
 
         Raises AssertionError if the replicas have diverged, and TimeoutError after `seconds_max`. The test
-        also fails if a replica stops with an error, or if an event loop callback or a program started with
-        `SimulatedCluster.run` raises. Exceptions in other unawaited tasks are only logged.
+        also fails if a replica stops with an error, or if there is an exception in an event loop callback or
+        in a program that `SimulatedCluster.run` started. Exceptions in other unawaited tasks are only logged.
         """
         if self._main is not None:
             raise RuntimeError("a simulation can be run only once; create a new one")
@@ -101,8 +101,8 @@ class Simulation:
     ) -> SimulatedCluster[ByteReplica]:
         """Start a cluster of `size` ByteReplicas, like `start`.
 
-        Each replica calls `make_machine` at every startup. Equal states must produce identical snapshots, so
-        sort any sets in `snapshot`.
+        Each replica calls `make_machine` at every startup. The simulation compares the replicas by their
+        snapshots. Equal states must therefore produce identical bytes, so sort any sets in `snapshot`.
         """
         return await self._start(
             lambda make, *args, **kwargs: ByteReplica(make(), *args, **kwargs),
@@ -171,9 +171,9 @@ class Simulation:
 class SimulatedCluster[Member: ClusterMember]:
     """A cluster in a simulation. `cluster[1]` is the first replica, and iteration yields the running ones.
 
-    Methods select a replica by its index, starting at 1, and raise ValueError if the index is not in `ids`.
-    Calls on a crashed replica raise Stopped. A restart creates a new object, so look up `cluster[1]` each
-    time or use a client.
+    Methods select a replica by its `number`, from 1 to the cluster size. `cluster.ids` lists these numbers,
+    and any other number raises ValueError. Calls on a crashed replica raise Stopped. A restart creates a new
+    object, so look up `cluster[1]` each time or use a client.
     """
 
     def __init__(
@@ -227,13 +227,16 @@ class SimulatedCluster[Member: ClusterMember]:
         )
 
     def run(self, program: Callable[[Member], Coroutine[Any, Any, object]]) -> None:
-        """Run `program(replica)` on each replica, now and after each restart. A crash cancels it."""
+        """Run `program(replica)` on each replica, now and after each restart.
+
+        When a replica crashes, its program is canceled.
+        """
         self._programs.append(program)
         for number in self._running():
             self._tasks[number].append(self._simulation._spawn(program(self[number])))
 
     async def leader(self) -> int:
-        """Wait for a leader that can reach a quorum, and return its index."""
+        """Wait for a leader that can reach a quorum, and return its number."""
         while (number := self._leader()) is None:
             await asyncio.sleep(TICK_SECONDS)
         return number
