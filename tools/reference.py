@@ -42,9 +42,9 @@ SECTIONS = {
 }
 NOTES = {
     "Raft timing": (
-        "You can change these settings with a rolling restart. While they differ between nodes, the leader"
-        " adapts its heartbeats and\n[lease](consistency.md#leases-and-clock-drift) to the"
-        " shortest timeout, but failover time may be determined by the longest."
+        "You can change these settings with a rolling restart. While the nodes have different election"
+        " timeouts, the leader adapts its\nheartbeats and [lease](consistency.md#leases-and-clock-drift) to"
+        " the shortest timeout, but a failover may have to wait for the longest."
     )
 }
 

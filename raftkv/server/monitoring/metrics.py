@@ -133,7 +133,8 @@ METRICS: Final = {
                lambda s: s.status.cluster_version),
         Metric(
             "raftkv_state_corrupt", "gauge",
-            "Whether this node's state is corrupt. Cleared after a successful verification or resync.",
+            "Whether this node's data files are corrupt. Returns to 0 once the node has verified them, or"
+            " has replaced them with a snapshot from the leader.",
             lambda s: is_corruption(s.health.corruption),
         ),
         Metric("redis_up", "gauge", "Whether the node is up. The value is always 1.", lambda _: 1),
@@ -150,12 +151,13 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_lease_trusted", "gauge",
-            "Whether the clock is reliable enough for lease-based reads.",
+            "Whether this node's clock is stable enough for a leader lease. Without a lease, reads must ask"
+            " a quorum.",
             lambda s: s.health.is_clock_trusted,
         ),
         Metric(
             "raftkv_clock_offset_seconds", "gauge",
-            "Member clock offset from the majority in seconds (positive if ahead)."
+            "Seconds by which the member's clock is ahead of the majority's clocks (negative if behind)."
             " Reported only by the leader.",
             lambda s: {
                 each.node_id: each.clock_error_ms / 1000
@@ -170,7 +172,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
-            "Unix time at which the first certificate in the file expires.",
+            "Earliest expiry of the certificates in the file, as a Unix time.",
             lambda s: s.probe.secrets.certificates.expiries if s.probe.secrets else None, ("file",),
         ),
         Metric(
@@ -182,12 +184,14 @@ METRICS: Final = {
     "Clients": (
         Metric(
             "raftkv_request_duration_seconds", "histogram",
-            "Request latency in seconds, by kind (read, write or forwarded).",
+            "Request latency in seconds. The kind is read, write, or forwarded for a write that this node"
+            " passed to the leader.",
             _requests, ("kind",),
         ),
         Metric(
             "raftkv_server_proposals_failed_total", "counter",
-            "Total number of failed requests, by reason (unknown, tryagain, clusterdown, loading, misconf).",
+            "Total number of requests that failed with UNKNOWN, TRYAGAIN, CLUSTERDOWN, LOADING or MISCONF."
+            " The reason is that error code in lowercase.",
             lambda s: {prefix.lower(): s.context.traffic.errors[prefix] for prefix in _FAILURES}, ("reason",),
         ),
         Metric(
@@ -253,12 +257,13 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_outages_total", "counter",
-            "Total number of times that this node recovered from being frozen, cut off or unavailable.",
+            "Total number of times that this node recovered from being frozen, cut off from the other"
+            " nodes, or otherwise unavailable.",
             lambda s: s.context.outages.count,
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
-            "Whether the leader reports that writes do not reach a quorum.",
+            "Whether writes have not reached a quorum for several seconds, according to the leader.",
             lambda s: s.health.is_commit_stalled,
         ),
         Metric("raftkv_term", "gauge", "The current Raft term.", lambda s: s.raft.current_term),
@@ -268,7 +273,8 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_voters_active", "gauge",
-            "Number of recently reachable voters, including this node. Accurate only on the leader.",
+            "Number of voters that this node heard from within the election timeout, including itself."
+            " Accurate only on the leader.",
             lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
         Metric(
@@ -306,7 +312,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_member_corrupt", "gauge",
-            "Whether the member's state is corrupt. Reported only by the leader.",
+            "Whether the member's data files are corrupt. Reported only by the leader.",
             _corrupt_members, ("member",),
         ),
         Metric(
@@ -371,7 +377,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_disk_free_min_bytes", "gauge",
-            "Low disk space threshold in bytes. The threshold grows with the dataset.",
+            "Free space in bytes below which this node is low on disk space. It grows with the dataset.",
             lambda s: s.health.free_bytes_min,
         ),
         Metric(
@@ -381,11 +387,13 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_disk_stalled", "gauge",
-            "Whether this node has a current or recent fsync stall.", lambda s: s.health.is_disk_stalled,
+            "Whether an fsync on this node is taking longer than `disk_stall_ms`, or recently did.",
+            lambda s: s.health.is_disk_stalled,
         ),
         Metric(
             "raftkv_disk_slow", "gauge",
-            "Whether fsync is consistently much slower than on most nodes.", lambda s: s.health.is_disk_slow,
+            "Whether this node's fsyncs are consistently much slower than those of most other nodes.",
+            lambda s: s.health.is_disk_slow,
         ),
         Metric(
             "raftkv_importing", "gauge",
@@ -393,17 +401,20 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
-            "Unix time of the last successful backup from this node since startup, or 0.",
+            "Unix time of the last successful backup from this node, or 0 if there was none since the node"
+            " started.",
             lambda s: s.probe.backups.completed_s,
         ),
         Metric(
             "raftkv_backup_failing", "gauge",
-            "Whether the archive is unwritable, cannot be pruned, or cannot restore the latest state.",
+            "Whether the backup agent reports a failure: it cannot write to the archive, cannot delete old"
+            " backups, or the latest data cannot be restored from the archive.",
             lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
         Metric(
             "raftkv_backup_lag_seconds", "gauge",
-            "Age of the latest restore point, or 0 if it is current. Only exported with continuous backup.",
+            "Age of the latest point in time that the backup archive can restore. 0 if the archive has all"
+            " writes and that point is at most 30 seconds old. Only exported with continuous backup.",
             lambda s: None if (lag_ms := s.probe.backup_lag_ms()) is None else lag_ms / 1000,
         ),
     ),
@@ -435,24 +446,27 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_feed_outbox_bytes", "gauge",
-            "Size of this shard's events that wait to be sent to the shard with the feed's stream.",
+            "Size of the events that this shard has yet to send to the shard that stores the feed's stream.",
             lambda s: {name: feed.outbox_bytes for name, feed in s.feeds.items()}, ("feed",),
         ),
         Metric(
             "raftkv_feed_outbox_age_seconds", "gauge",
-            "Age of this shard's oldest event that has not reached the feed's stream. 0 if none waits.",
+            "Age of the oldest event that this shard has yet to deliver to the feed's stream, or 0 if there"
+            " is none.",
             lambda s: {name: feed.outbox_age_ms / 1000 for name, feed in s.feeds.items()}, ("feed",),
         ),
     ),
     "Live exports": (
         Metric(
             "raftkv_export_whole", "gauge",
-            "Whether the target's copy was whole when the export last reported.",
+            "Whether `raftkv export --follow` last reported its copy on the target server as whole: equal"
+            " to raftkv's data at one instant, with no transaction partly applied.",
             lambda s: {name: lag_ms is not None for name, lag_ms in s.export_lags_ms.items()}, ("target",),
         ),
         Metric(
             "raftkv_export_lag_seconds", "gauge",
-            "Age of the oldest change that the target lacks. Only exported while the copy is whole.",
+            "Age of the oldest change that the target server lacks. Only exported while"
+            " `raftkv_export_whole` is 1.",
             lambda s: {name: ms / 1000 for name, ms in s.export_lags_ms.items() if ms is not None},
             ("target",),
         ),
@@ -464,24 +478,25 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_search_backfill_ratio", "gauge",
-            "Progress of an index's backfill, from 0 to 1. Queries are slow until it is 1.",
+            "Progress of indexing the existing keys, from 0 to 1. Queries are slow until it is 1.",
             lambda s: {name: state.indexed_ratio for name, state in s.indexes.items()}, ("db", "index"),
         ),
         Metric(
             "raftkv_search_upgrade_pending", "gauge",
-            "Whether some texts that 0.2.0 indexed may still have to be indexed again.",
+            "Whether the index comes from 0.2.0, and the leader has not finished indexing its texts again.",
             lambda s: {name: state.upgrade_cursor is not None for name, state in s.indexes.items()},
             ("db", "index"),
         ),
         Metric(
             "raftkv_search_failed_keys", "gauge",
-            "Number of times that a key was left out of an index. FT.INFO names the last one, and why.",
+            "Number of times that a key could not be indexed. FT.INFO shows the last such key, and why.",
             lambda s: {name: each.failures_count + each.too_large_count for name, each in s.indexes.items()},
             ("db", "index"),
         ),
         Metric(
             "raftkv_search_vector_cache_misses_total", "counter",
-            "Blocks of up to 1,024 vectors that queries read from storage, because the cache lacked them.",
+            "Total number of vector blocks that queries read from disk because they were not cached. A"
+            " block has up to 1,024 vectors.",
             lambda s: s.keyspace.cache.derived.misses_count,
         ),
     ),
@@ -489,17 +504,19 @@ METRICS: Final = {
         Metric("raftkv_shard_slots", "gauge", "Number of slots served by this shard.", _served_slots_count),
         Metric(
             "raftkv_shard_needs_repair", "gauge",
-            "Whether the shard is stale, restored or replaced and requires `raftkv shard repair`.",
+            "Whether this shard is down until you run `raftkv shard repair`, for example after a restore.",
             lambda s: s.shards.is_restored,
         ),
         Metric(
-            "raftkv_shard_reachable", "gauge", "Whether the other shard is reachable and has a leader.",
+            "raftkv_shard_reachable", "gauge",
+            "Whether the shard with the number in `other` is reachable and has a leader.",
             lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},
             ("other",),
         ),
         Metric(
             "raftkv_shard_shared_version", "gauge",
-            "Version of the users and cluster settings replicated from shard 1, or -1 if missing.",
+            "Version of this shard's copy of the users and cluster-wide settings, or -1 if it has no copy"
+            " yet. The copy is stale while its version is lower than that of shard 1.",
             _shared_version,
         ),
         Metric(
@@ -508,17 +525,20 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_shard_migrated_rows_total", "counter",
-            "Total number of rows migrated from this node to other shards. Recorded on the leader.",
+            "Total number of RocksDB rows that this node, as the leader, migrated to other shards. A key"
+            " can have many rows.",
             lambda s: s.shards.sent_rows_count,
         ),
         Metric(
             "raftkv_shard_migrations_total", "counter",
-            "Total number of finished slot migrations from this shard, by outcome. Reported by all nodes.",
+            "Total number of finished slot migrations from this shard, by outcome (moved or cancelled)."
+            " Reported by all nodes.",
             lambda s: s.shards.move_stats.ended_counts, ("outcome",),
         ),
         Metric(
             "raftkv_shard_release_age_seconds", "gauge",
-            "Seconds since the current migration released its slots, or 0 if no release is pending.",
+            "Seconds since this shard stopped serving the slots that it is migrating to another shard. 0 if"
+            " it still serves them, or if no migration is running.",
             lambda s: s.shards.move_stats.release_age_ns / 1e9,
         ),
     ),
