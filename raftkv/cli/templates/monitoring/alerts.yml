@@ -58,7 +58,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster time in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }} ahead of wall-clock time."
-          description: "Keys may expire early."
+          description: "The cluster's time is ahead of the system clocks, so keys may expire early."
           action: "Reset cluster time."
           runbook: docs/operate/troubleshooting.md#cluster-time-is-ahead
 
@@ -222,7 +222,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} had at least 4 leader changes in 15 minutes."
           description: "The leader changed four times in 15 minutes."
-          action: "Compare the logs."
+          action: "Compare the nodes' logs."
           runbook: docs/operate/troubleshooting.md#frequent-leader-changes
 
       - alert: RaftkvDiskFillingUp
@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           description: "p99 fsync latency exceeds 500 ms."
-          action: "Check the disk, and move leadership off the node."
+          action: "Check the disk. If the node is the leader, run `raftkv transfer-leader`."
 
       # Request alerts use short ranges. Longer ones would merge the elections of a rolling restart into one incident.
       - alert: RaftkvHighRequestLatency
@@ -321,7 +321,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had no successful backup in the last 24 hours."
           description: "No snapshot has been archived for 26 hours."
-          action: "Check the agent's log. Adjust the rule if `--snapshot-every` exceeds a day."
+          action: "Check the backup agent's log. If the agent's `--snapshot-every` exceeds a day, raise the threshold of this rule."
 
       # The delay gives the agent time to replace a missing object, or to wait out a previous agent's lease.
       - alert: RaftkvBackupFailing
@@ -330,7 +330,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is failing. Run `raftkv status` for details."
-          description: "The agent cannot use its archive, or another step keeps failing."
+          description: "The backup agent cannot use its archive, or keeps failing for another reason."
           action: "Run `raftkv status` to see the error."
 
       # Ignores partitioned nodes, which are missing the latest entries. A restarted node exports no lag until the
@@ -347,7 +347,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Continuous backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is falling behind."
-          description: "The agent is down or more than a minute behind."
+          description: "The backup agent is down or more than a minute behind."
           action: "Check its log. If you stopped the agent deliberately, silence the alert for two days."
 
       # The lag is unknown while the copy is incomplete, so one alert covers both: an export that alternates
@@ -360,8 +360,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The live export of {{ $labels.job }} to {{ $labels.target }} is incomplete or falling behind."
-          description: "The export's copy is incomplete, or more than a minute behind."
-          action: "Check the log of `raftkv export --follow`, and restart it if it has stopped. If you abandoned the export, drop its feed."
+          description: "The target server of a live export has an incomplete copy, or is more than a minute behind."
+          action: "Check the log of `raftkv export --follow`, and restart the command if it has stopped. If you abandoned the export, drop its change feed with `RAFT FEED DROP`. `raftkv status` shows the feed's name."
 
       - alert: RaftkvFeedDelayed
         expr: >
@@ -370,8 +370,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Events of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} do not reach the feed {{ $labels.feed }}."
-          description: "A shard's events have waited for more than a minute. They are lost once they exceed the feed's `MAXBYTES`."
-          action: "Check with `raftkv status` that all shards are up, and that the one with the feed's stream accepts writes."
+          description: "A shard has been unable to deliver events to a change feed for more than a minute. The oldest events are lost once the backlog exceeds the feed's `MAXBYTES`."
+          action: "Check with `raftkv status` that all shards are up, and that the shard that owns the feed's key accepts writes."
 
       # Compares across shards, because slots can only migrate between shards with the same cluster version.
       - alert: RaftkvMixedVersions
