@@ -97,7 +97,7 @@ MUTANTS = [
             replaced(chunks, "_changed_keys", _no_changed_keys),
             killed_by="unit/server/sharding/test_migration_steps.py::test_all_changes_arrive_before_the_target_serves_the_slot",
         ),
-        consistency=(f"{_MOVES}[consistency]", r"violation-1\.svg|the balances add up to"),
+        consistency=(f"{_MOVES}[consistency]", r"violation-1\.svg|the balances add up to|an increment of"),
         transactions=(f"{_MOVES}[transactions]", "round-|lost append: "),
     ),
     *_with_soak_tests(

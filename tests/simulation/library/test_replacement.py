@@ -16,6 +16,7 @@ from raftkv.engine.storage import directory
 from raftkv.engine.storage.errors import LogCorrupted, NoSpaceForSnapshot
 from raftkv.engine.storage.files import encode_fields
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
+from raftkv.raft import membership
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.support.storage.closed_node import fingerprint
@@ -408,7 +409,11 @@ async def test_a_diverged_replica_does_not_rejoin(simulation: Simulation) -> Non
     await cluster.wipe(victim)
 
 
-async def test_a_rejoin_does_not_bring_back_a_removed_replica(simulation: Simulation) -> None:
+async def test_a_rejoin_does_not_bring_back_a_removed_replica(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That holds even if the cluster has forgotten the removal, as it does after many later ones."""
+    monkeypatch.setattr(membership, "REMOVED_MAX", 0)
     cluster, (leader, victim, _) = await started(simulation)
     await corrupt_log(cluster, victim)
     await cluster[leader].remove(victim)

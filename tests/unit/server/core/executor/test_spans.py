@@ -8,9 +8,11 @@ import pytest
 
 from raftkv.engine.group.batch import Answer, Origin, SubBatch
 from raftkv.raft.types import EntryId
+from raftkv.server.core.commands.data import lists
 from raftkv.server.core.executor.runner import TOO_LARGE, TOO_SLOW, Runner
 from raftkv.server.core.executor.transactions import Call, Transaction
 from raftkv.server.core.keyspace.events import is_message
+from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS
 from raftkv.server.core.keyspace.watch import guard_of
 from raftkv.server.core.resp.replies import NULL_ARRAY, OK, OUT_OF_MEMORY, Error
@@ -129,12 +131,18 @@ def test_a_timeout_does_not_fail_the_requests_before_it(monkeypatch: pytest.Monk
     replica = with_list()
     text = b"redis.call('rpush', 'l', ARGV[1]) if ARGV[1] == 'slow' then redis.call('lpop', 'l') end"
     replica.write(*script(text, b"a"))
+    push_items = lists.push_items
 
     def pop_slowly(items: List, *_args: object, **_options: object) -> None:
         replica.now_ns += replica.settings.config.work_ms_max * 1_000_001
         items._keyspace.check_time()
 
+    def push_in_time(is_left: bool, keyspace: Keyspace, *args: Any) -> Any:
+        keyspace.check_time()  # as a larger push does
+        return push_items(is_left, keyspace, *args)
+
     monkeypatch.setattr(List, "pop", pop_slowly)
+    monkeypatch.setattr(lists, "push_items", push_in_time)
     assert replica.apply(script(text, b"b"), script(text, b"slow")) == [None, TOO_SLOW]
     assert items_of(replica) == [b"a", b"b"]
 
