@@ -57,7 +57,8 @@ MUTANTS = (
     ),
     Mutant(
         "an_export_deletes_other_keys",
-        edited(Export._sweep_some, "filter(self._selection.has_name, names)", "names"),
+        # It spares its own keys, because it would otherwise start over forever, and the test could not end.
+        edited(Export._sweep_some, "self._selection.has_name", "lambda name: b'raftkv:export' not in name"),
         killed_by=f"{_EXPORT}::test_only_the_selection_is_copied_and_replaced",
     ),
     Mutant(
