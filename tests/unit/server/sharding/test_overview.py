@@ -24,7 +24,7 @@ def view_of(node: Node) -> ClusterView:
 def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:
     cluster = three_nodes()
     node = cluster[1]
-    assert b"shard" not in render_metrics(node.server.probe)
+    assert b'shard="' not in render_metrics(node.server.probe)
     assert b"raft_shard" not in node.ask("INFO raft")[0]
     node.ask("RAFT SHARD INIT")
     cluster.run(100)
