@@ -39,9 +39,8 @@ _LINE_LENGTH = 120
 #: A note from `describe_setup`, which may be hidden in a comment.
 _SETUP = re.compile(r"(?:<!-- )?(Measured\s[^|]*?Environment:.*?\.)(?: -->)?$", re.DOTALL | re.MULTILINE)
 
-#: The parts from which the README's short table takes its rows.
-_SHORT_SOURCES = ("applications", "values")
-_SHORT_WORKLOADS = ("mix", "set", "get", "alone", "set-100k")
+#: The rows of the README's short table. All are from one run, because the machine's speed varies.
+_SHORT_WORKLOADS = ("mix", "bullmq", "set", "get", "alone")
 
 
 def parts_of(results: Results) -> dict[str, str]:
@@ -110,9 +109,8 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
     The commit is omitted, because a page describes the code that it is committed with.
     """
     parts = {name: re.sub(r"\sat\scommit\s\w+", "", text) for name, text in parts.items()}
-    known = published_parts(pages) | parts
-    if parts.keys() & _SHORT_SOURCES:
-        parts["applications-short"] = _shortened([known[name] for name in _SHORT_SOURCES if name in known])
+    if "applications" in parts:
+        parts["applications-short"] = _shortened(parts["applications"])
     if "applications-details" in parts:
         parts["applications-ranges"] = _ranges(parts["applications-details"])
 
@@ -164,19 +162,14 @@ def published_parts(pages: Sequence[Path]) -> dict[str, str]:
     return {place[2]: place[0] for place in REGION.finditer(text)}
 
 
-def _shortened(summaries: Sequence[str]) -> str:
-    """Reduce tables from `_summary` to their main rows, with the columns and provenance of the first one."""
-    _, *systems = rows_of(summaries[0])[0]
+def _shortened(summary: str) -> str:
+    """Reduce a table from `_summary` to its main rows, and shorten the note on the machine."""
+    (_, *systems), *body = rows_of(summary)
     labels = {_label(WORKLOADS[name]) for name in _SHORT_WORKLOADS}
-    rows = [["Loopback", *systems]]
-    for columns, *body in map(rows_of, summaries):
-        for row in body:
-            if row[0] in labels:
-                cells = dict(zip(columns, row, strict=True))
-                rows.append([row[0], *(cells.get(system, EMPTY) for system in systems)])
+    rows = [["Loopback", *systems], *(row for row in body if row[0] in labels)]
     text = table(rows).replace(" / ", "/")
     notes = [_BUSY_NOTE] if "†" in text else []
-    setup = summaries[0].replace("\n", " ")
+    setup = summary.replace("\n", " ")
     provenance = re.findall(r"Measured.*?\.(?!\d)", setup)
     if peers := re.findall(r"(?:Redis|etcd) \d+\.\d+\.\d+", setup):
         provenance.append(f"{', '.join(peers)}.")

@@ -140,7 +140,6 @@ def test_short_table_keeps_the_main_rows_of_both_builds(tmp_path: Path) -> None:
         "|---|---|---|",
         "| Application mix (ops/s) | 100 † | 100 † |",
         "| SET, 1 client (p50/p99, ms) | 0.51/100 | 0.51/100 |",
-        "| SET, 100 KB (MB/s) | - | 10.0 † |",
         "",
         "† The clients used most of a core or more, and may have been the bottleneck.",
         "",
