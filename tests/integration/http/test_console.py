@@ -518,6 +518,8 @@ def test_console_works_with_tls_and_under_the_path_prefix_of_a_proxy(page: Page,
             try:
                 cluster.wait_for(lambda: status_of(port, "/tools/kv/readyz") == 200, "the proxy")
                 for url in (f"https://127.0.0.1:{node.http_port}/", f"http://127.0.0.1:{port}/tools/kv/"):
+                    # A console that is still open polls its own address, which the next visit would record.
+                    page = page.context.new_page()
                     visit = Visit(page, node, url)
                     expect(page.locator("#status")).to_contain_text("Healthy")
                     open_key(page, "motto", "string · 5 B")
