@@ -360,15 +360,21 @@ def _connection_of(request: web.BaseRequest) -> HttpConnection:
 
 
 def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
-    """Return the Basic authentication username and password, or None without an Authorization header."""
+    """Return the request's username and password, or None without an Authorization header.
+
+    The Basic scheme cannot carry a name with a colon. So the console uses its own scheme, Login, in which a
+    space ends the name. The API does not accept it: the users "a" and "a:b" could share an idempotency key.
+    """
     if "Authorization" not in request.headers:
         return None
     scheme, _, encoded = request.headers["Authorization"].partition(" ")
+    is_console_login = scheme.lower() == "login" and request.path.startswith("/v1/console")
     try:
-        name, colon, password = base64.b64decode(encoded.strip(), validate=True).partition(b":")
+        decoded = base64.b64decode(encoded.strip(), validate=True)
     except ValueError:
-        colon = b""
-    if scheme.lower() != "basic" or not colon:
+        decoded = b""
+    name, separator, password = decoded.partition(b" " if is_console_login else b":")
+    if not separator or not (is_console_login or scheme.lower() == "basic"):
         raise HttpError("NOAUTH invalid Authorization header; expected the Basic scheme with user:password")
     return name or b"default", password
 

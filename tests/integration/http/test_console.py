@@ -213,7 +213,7 @@ def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_pat
                 *("Cluster", f"127.0.0.1:{node.port}"),
             ]
         )
-        expect(page.locator("#slow")).to_contain_text(r"MSET a \x00\x0a\x1b\x85é b 2")
+        expect(page.locator("#slow")).to_contain_text(r"MSET a \x00\x0a\x1b\xc2\x85é b 2")
         headers = [text.strip() for text in page.locator("thead:has(+ #nodes) th").all_text_contents()]
         with socket.create_connection(("127.0.0.1", node.standalone_port)):
             shown = {"Keys": "2", "Data on disk": r"[\d.]+ [KM]B", "Memory": r"\d+ MB", "Clients": r"[1-9]"}
@@ -282,6 +282,17 @@ def log_in(page: Page, user: str, password: str) -> None:
     page.get_by_label("User").fill(user)
     page.get_by_label("Password").fill(password)
     page.keyboard.press("Enter")
+
+
+def test_a_user_with_a_colon_in_its_name_can_log_in(page: Page, tmp_path: Path) -> None:
+    with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
+        node = started(cluster)
+        for user, password in (("team", "ann:a word"), ("team:ann", "a word")):
+            assert node.ask("ACL", "SETUSER", user, "on", f">{password}", "+@all") == b"OK"
+        Visit(page, node)
+        page.locator("#open-login").click()
+        log_in(page, "team:ann", "a word")
+        expect(page.locator("#about")).to_contain_text("user team:ann")
 
 
 def open_key(page: Page, name: str, about: str) -> None:
@@ -393,6 +404,9 @@ def test_keys_are_found_by_their_exact_names_and_the_list_says_when_it_is_old(
         r"bin\xff\x00*": b"bin\xff\0*",
         r"line\x0aé": "line\né".encode(),
         r"text\x41": rb"text\x41",
+        r"next\xc2\x85line": "next\x85line".encode(),
+        r"next\x85line": b"next\x85line",
+        r"user:\xe2\x80\xae21": "user:\N{RIGHT-TO-LEFT OVERRIDE}21".encode(),
         '""': b"",
     }
     with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
@@ -403,7 +417,7 @@ def test_keys_are_found_by_their_exact_names_and_the_list_says_when_it_is_old(
             word for key in (*names.values(), b"cart4") for word in ({"base64": b64encode(key).decode()}, 1)
         ]
         assert fetch(node.http_port, "POST", "/v1/commands", ["MSET", *words]).status == 200
-        expect(page.locator("#found")).to_have_text("7 keys in database 0")
+        expect(page.locator("#found")).to_have_text("10 keys in database 0")
         page.locator("#keys button").first.press("ArrowDown")
         page.keyboard.press("Enter")
         expect(page.locator("#value h3")).to_have_text(page.locator("#keys button").nth(1).inner_text())

@@ -1,5 +1,5 @@
 // The key browser: lists keys and previews their values, using only read commands.
-import { api, byId, escaped, fill, make, requires, row, showBytes, timeOf, toBase64 } from "./shared.js";
+import { api, byId, escaped, escapedByte, fill, make, requires, row, showBytes, timeOf, toBase64 } from "./shared.js";
 
 const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096;
 /** The node truncates each reply (see preview.py), but has to read it first. This limits how much it reads. */
@@ -35,7 +35,7 @@ function asText(value) {
     const bytes = Uint8Array.from(binary, (each) => each.charCodeAt(0));
     return asText(new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: "bytes" in value }));
   } catch {
-    return escaped(binary, /[^ -~]/g);
+    return binary.replace(/[^ -~]/g, (char) => escapedByte(char.charCodeAt(0)));
   }
 }
 

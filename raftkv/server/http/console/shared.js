@@ -49,16 +49,18 @@ export function showSeconds(seconds) {
 
 export const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
-/** Escape each character that matches `pattern` as \xNN. The default pattern matches control characters. */
-export const escaped = (text, pattern = /\p{Cc}/gu) =>
-  text.replace(pattern, (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`);
+export const escapedByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
+
+/** Escape the UTF-8 bytes of each character that matches `pattern`: by default, controls and those that reorder text. */
+export const escaped = (text, pattern = /[\p{Cc}\p{Bidi_Control}]/gu) =>
+  text.replace(pattern, (char) => Array.from(new TextEncoder().encode(char), escapedByte).join(""));
 
 export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
 /** Credentials are kept until the tab closes. Unlike a cookie, they are never sent with other pages' requests. */
 export const login = {
   get: () => sessionStorage.getItem("login"),
-  set: (user, password) => sessionStorage.setItem("login", toBase64(new TextEncoder().encode(`${user}:${password}`))),
+  set: (user, password) => sessionStorage.setItem("login", toBase64(new TextEncoder().encode(`${user} ${password}`))),
   clear: () => sessionStorage.removeItem("login"),
 };
 
@@ -79,7 +81,7 @@ export async function api(path, body) {
     response = await fetch(path, {
       method: body ? "POST" : "GET",
       body: body && JSON.stringify(body),
-      headers: login.get() ? { Authorization: `Basic ${login.get()}` } : {},
+      headers: login.get() ? { Authorization: `Login ${login.get()}` } : {},
       signal: AbortSignal.timeout(8000),
       redirect: body ? "manual" : "follow", // the content security policy blocks requests to other shards
     });

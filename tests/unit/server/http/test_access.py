@@ -43,6 +43,7 @@ def test_all_but_health_and_the_page_requires_authentication(call: Any) -> None:
         basic("nobody:sesame"),
         basic(ADMIN).replace("Basic", "Bearer"),
         "Basic \xe9",
+        basic("default wrong").replace("Basic", "Login"),
     )
     cards = [f"/v1/console/{name}" for name in CARDS]
     for path in ("/metrics", "/v1/status", "/v1/console", "/v1/keys", "/v1/members", "/v1/leader", *cards):
@@ -53,6 +54,8 @@ def test_all_but_health_and_the_page_requires_authentication(call: Any) -> None:
                 "browsers would keep the login"
             )
         assert call("GET", path, None, {"Host": "any.example"}, login=ADMIN).status == 200
+    login = {"Authorization": basic("default sesame").replace("Basic", "Login")}
+    assert [call("GET", path, None, login).status for path in ("/v1/console", "/v1/keys")] == [200, 401]
     assert call("GET", "/livez").status == 200
     assert "frame-ancestors 'none'" in call("GET", "/").headers["Content-Security-Policy"]
 
