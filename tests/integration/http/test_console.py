@@ -95,7 +95,7 @@ def search(page: Page, text: str) -> None:
 def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> None:
     with Cluster(tmp_path, with_http=True) as cluster:
         old = cluster.start_and_wait()
-        watched, other = cluster.followers()
+        watched, other = (node for node in cluster.nodes if node is not old)
         visit = Visit(page, watched)
         expect(page.locator("#status")).to_have_text("Healthy: 3/3 voters up, can tolerate 1 failure")
         expect(page.locator("#sharded")).to_be_hidden()
@@ -117,6 +117,8 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         check_layout(page, tmp_path / "console")
         other.kill()
         expect(page.locator("#status")).to_have_text("Unavailable: no quorum, 1/3 voters up")
+        # The browser logs each poll that is refused for lack of a leader.
+        visit.errors = [error for error in visit.errors if "status of 503" not in error]
         visit.check()
         assert visit.urls.count(visit.origin) == 1
         expect(page.locator("#consoles")).to_contain_text("This node reaches no other node.")
@@ -324,7 +326,9 @@ def test_nothing_remains_of_an_ended_login(page: Page, tmp_path: Path) -> None:
 
 
 def test_a_busy_leader_and_a_frozen_node_are_told_apart(page: Page, tmp_path: Path) -> None:
-    with Cluster(tmp_path, with_http=True) as cluster:
+    # The pending login must outlast the freeze, so neither the page nor the node may give up on it.
+    page.add_init_script("AbortSignal.timeout = () => new AbortController().signal")
+    with Cluster(tmp_path, settings={"leader_wait_ms": 60_000}, with_http=True) as cluster:
         leader = cluster.start_and_wait()
         assert leader.ask("ACL", "SETUSER", "ann", "on", ">word", "+@all", "~*") == b"OK"
         watched, other = cluster.followers()
@@ -407,6 +411,7 @@ def test_keys_are_found_by_their_exact_names_and_the_list_says_when_it_is_old(
         r"next\xc2\x85line": "next\x85line".encode(),
         r"next\x85line": b"next\x85line",
         r"user:\xe2\x80\xae21": "user:\N{RIGHT-TO-LEFT OVERRIDE}21".encode(),
+        r"user:\xe2\x80\x8b12": "user:\N{ZERO WIDTH SPACE}12".encode(),
         '""': b"",
     }
     with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
@@ -417,7 +422,7 @@ def test_keys_are_found_by_their_exact_names_and_the_list_says_when_it_is_old(
             word for key in (*names.values(), b"cart4") for word in ({"base64": b64encode(key).decode()}, 1)
         ]
         assert fetch(node.http_port, "POST", "/v1/commands", ["MSET", *words]).status == 200
-        expect(page.locator("#found")).to_have_text("10 keys in database 0")
+        expect(page.locator("#found")).to_have_text("11 keys in database 0")
         page.locator("#keys button").first.press("ArrowDown")
         page.keyboard.press("Enter")
         expect(page.locator("#value h3")).to_have_text(page.locator("#keys button").nth(1).inner_text())
@@ -473,8 +478,6 @@ def test_previews_are_bounded_current_and_labeled_truly(page: Page, tmp_path: Pa
             ["EVAL", "for n = 1, 150 do redis.call('XADD', KEYS[1], n, 'f', n) end", 1, "stream"],
             ["XADD", "wide", 1, *range(4000)],
             ["HSET", "hash", "a", 1, "b", 2],
-            ["HEXPIRE", "hash", 7000, "FIELDS", 1, "b"],
-            ["EXPIRE", "hash", 9050],
         ):
             assert not isinstance(node.ask(*command), Exception)
         assert fetch(node.http_port, "PUT", "/v1/keys/string?db=1", b"other").status == 204
@@ -491,6 +494,8 @@ def test_previews_are_bounded_current_and_labeled_truly(page: Page, tmp_path: Pa
         open_key(page, "wide", "1 record")
         expect(page.locator("#value td").last).to_contain_text("… 976 more fields")
         assert sum(len(each.body()) for each in responses if "/keys?" in each.url) < 500_000
+        assert node.ask("HEXPIRE", "hash", 7000, "FIELDS", 1, "b") == [1]
+        assert node.ask("EXPIRE", "hash", 9050) == 1
         open_key(page, "hash", r"2 fields · expires in 2 h (30|29) min")
         expect(page.locator("#value td.note")).to_have_text(["no expiry", re.compile("in 1 h 5[56] min")])
         page.screenshot(path=tmp_path / "hash.png", full_page=True)

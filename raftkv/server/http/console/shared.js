@@ -51,17 +51,21 @@ export const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
 export const escapedByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
 
-/** Escape the UTF-8 bytes of each character that matches `pattern`: by default, controls and those that reorder text. */
-export const escaped = (text, pattern = /[\p{Cc}\p{Bidi_Control}]/gu) =>
+/** Escape the UTF-8 bytes of each character that matches `pattern`: by default, control and format characters. */
+export const escaped = (text, pattern = /(?!\p{Join_Control})[\p{Cc}\p{Cf}]/gu) =>
   text.replace(pattern, (char) => Array.from(new TextEncoder().encode(char), escapedByte).join(""));
 
 export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
 /** Credentials are kept until the tab closes. Unlike a cookie, they are never sent with other pages' requests. */
 export const login = {
-  get: () => sessionStorage.getItem("login"),
-  set: (user, password) => sessionStorage.setItem("login", toBase64(new TextEncoder().encode(`${user} ${password}`))),
-  clear: () => sessionStorage.removeItem("login"),
+  get: () => sessionStorage.getItem("authorization"),
+  set(user, password) {
+    // A proxy may check Basic credentials too, so only a name that Basic cannot carry gets the console's own scheme.
+    const [scheme, separator] = user.includes(":") ? ["Login", " "] : ["Basic", ":"];
+    sessionStorage.setItem("authorization", `${scheme} ${toBase64(new TextEncoder().encode(user + separator + password))}`);
+  },
+  clear: () => sessionStorage.removeItem("authorization"),
 };
 
 /** Explanations of the node's errors, by Redis prefix. */
@@ -81,7 +85,7 @@ export async function api(path, body) {
     response = await fetch(path, {
       method: body ? "POST" : "GET",
       body: body && JSON.stringify(body),
-      headers: login.get() ? { Authorization: `Login ${login.get()}` } : {},
+      headers: login.get() ? { Authorization: login.get() } : {},
       signal: AbortSignal.timeout(8000),
       redirect: body ? "manual" : "follow", // the content security policy blocks requests to other shards
     });
