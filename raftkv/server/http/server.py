@@ -363,7 +363,8 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     """Return the request's username and password, or None without an Authorization header.
 
     The Basic scheme cannot carry a name with a colon. For such a name, the console uses the scheme Login, in
-    which a space ends the name. The API refuses it: the users "a" and "a:b" could share an idempotency key.
+    which a space ends the name. Only the console's endpoints accept that scheme, because elsewhere the users
+    "a" and "a:b" could share an idempotency key.
     """
     if "Authorization" not in request.headers:
         return None

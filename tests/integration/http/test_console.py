@@ -101,6 +101,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
         expect(page.locator("#found")).to_have_text("0 keys in database 0")
+        visit.check()
         old.kill()
         expect(page.locator("#status")).to_have_text("Degraded: 2/3 voters up, cannot tolerate any failures")
         expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} is unreachable.")
@@ -347,7 +348,11 @@ def test_a_busy_leader_and_a_frozen_node_are_told_apart(page: Page, tmp_path: Pa
         expect(page.locator("#about")).to_contain_text("user ann")
         expect(page.locator("#status")).to_contain_text("Healthy")
         leader = cluster.wait_until_healthy()
+        page = page.context.new_page()  # with the usual timeout, which a stalled follower would exceed
         Visit(page, other if leader is watched else watched)
+        page.locator("#open-login").click()
+        log_in(page, "ann", "word")
+        expect(page.locator("#about")).to_contain_text("user ann")
         expect(page.locator("#found")).to_contain_text("0 keys")
         with socket.create_connection(("127.0.0.1", leader.port)) as client:
             client.sendall(b'EVAL "while true do end" 0\r\n')

@@ -51,7 +51,10 @@ export const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
 export const escapedByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
 
-/** Escape the UTF-8 bytes of each character that matches `pattern`: by default, control and format characters. */
+/**
+ * Escape the UTF-8 bytes of each character that matches `pattern`. The default matches control and format characters,
+ * except the joiners, which emoji and scripts such as Persian need.
+ */
 export const escaped = (text, pattern = /(?!\p{Join_Control})[\p{Cc}\p{Cf}]/gu) =>
   text.replace(pattern, (char) => Array.from(new TextEncoder().encode(char), escapedByte).join(""));
 
