@@ -101,7 +101,6 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
         expect(page.locator("#found")).to_have_text("0 keys in database 0")
-        visit.check()
         old.kill()
         expect(page.locator("#status")).to_have_text("Degraded: 2/3 voters up, cannot tolerate any failures")
         expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} is unreachable.")
@@ -116,6 +115,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(link_down).to_have_count(1)
         page.emulate_media(color_scheme="dark")
         check_layout(page, tmp_path / "console")
+        visit.check()
         other.kill()
         expect(page.locator("#status")).to_have_text("Unavailable: no quorum, 1/3 voters up")
         # The browser logs each poll that is refused for lack of a leader.
@@ -329,8 +329,10 @@ def test_nothing_remains_of_an_ended_login(page: Page, tmp_path: Path) -> None:
 def test_a_busy_leader_and_a_frozen_node_are_told_apart(page: Page, tmp_path: Path) -> None:
     # The pending login must outlast the freeze, so neither the page nor the node may give up on it.
     page.add_init_script("AbortSignal.timeout = () => new AbortController().signal")
-    with Cluster(tmp_path, settings={"leader_wait_ms": 60_000}, with_http=True) as cluster:
+    with Cluster(tmp_path, with_http=True) as cluster:
         leader = cluster.start_and_wait()
+        default_wait_ms = leader.ask("CONFIG", "GET", "leader-wait-ms")[1]
+        assert leader.ask("CONFIG", "SET", "leader-wait-ms", 60_000) == b"OK"
         assert leader.ask("ACL", "SETUSER", "ann", "on", ">word", "+@all", "~*") == b"OK"
         watched, other = cluster.followers()
         Visit(page, watched)
@@ -348,6 +350,7 @@ def test_a_busy_leader_and_a_frozen_node_are_told_apart(page: Page, tmp_path: Pa
         expect(page.locator("#about")).to_contain_text("user ann")
         expect(page.locator("#status")).to_contain_text("Healthy")
         leader = cluster.wait_until_healthy()
+        assert leader.ask("CONFIG", "SET", "leader-wait-ms", default_wait_ms) == b"OK"
         page = page.context.new_page()  # with the usual timeout, which a stalled follower would exceed
         Visit(page, other if leader is watched else watched)
         page.locator("#open-login").click()
